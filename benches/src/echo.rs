@@ -33,7 +33,14 @@ impl Echo {
     pub fn start(host: &Host, log: PathBuf, file: &Path) -> Result<Echo> {
         let exe = std::env::current_exe()?;
         let at = host.at(PORT).to_string();
-        let server = host.inside(|| Server::start("the echo server", Command::new(exe).arg(ECHO).arg(at).arg(file), log, Signal::TERM))?;
+        let server = host.inside(|| {
+            Server::start(
+                "the echo server",
+                Command::new(exe).arg(ECHO).arg(at).arg(file),
+                log,
+                Signal::TERM,
+            )
+        })?;
         server.wait_for("ready line", PATIENCE, |line| line == "ready")?;
         Ok(Echo { _server: server })
     }
@@ -48,18 +55,27 @@ pub struct Wire {
 impl Wire {
     /// Connects from `host` to `to`.
     pub fn connect(host: &Host, to: SocketAddr) -> Result<Wire> {
-        let stream = host.inside(|| TcpStream::connect(to).with_context(|| format!("cannot connect to {to}")))?;
+        let stream = host
+            .inside(|| TcpStream::connect(to).with_context(|| format!("cannot connect to {to}")))?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(PATIENCE))?;
-        Ok(Wire { stream, message: Vec::new() })
+        Ok(Wire {
+            stream,
+            message: Vec::new(),
+        })
     }
 
     /// Has `data` written remotely at `offset` and waits until that is done.
     pub fn write(&mut self, data: &[u8], offset: u64) -> Result<()> {
-        ensure!(data.len() <= PAYLOAD, "{} bytes are more than a message may carry", data.len());
+        ensure!(
+            data.len() <= PAYLOAD,
+            "{} bytes are more than a message may carry",
+            data.len()
+        );
         self.message.clear();
         self.message.extend_from_slice(&offset.to_le_bytes());
-        self.message.extend_from_slice(&(data.len() as u64).to_le_bytes());
+        self.message
+            .extend_from_slice(&(data.len() as u64).to_le_bytes());
         self.message.extend_from_slice(data);
         self.stream.write_all(&self.message)?;
         self.stream.read_exact(&mut [0; 8])?;
@@ -69,9 +85,16 @@ impl Wire {
 
 /// The echo process: serves every connection by a thread until it is ended.
 pub fn serve(args: &[String]) -> Result<()> {
-    let [listen, path] = args else { anyhow::bail!("an echo process wants an address and a file") };
-    let file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
-    let listener = TcpListener::bind(listen).with_context(|| format!("cannot listen on {listen}"))?;
+    let [listen, path] = args else {
+        anyhow::bail!("an echo process wants an address and a file")
+    };
+    let file = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path)?;
+    let listener =
+        TcpListener::bind(listen).with_context(|| format!("cannot listen on {listen}"))?;
     writeln!(std::io::stdout(), "ready")?;
     for stream in listener.incoming() {
         let (stream, file) = (stream?, file.try_clone()?);
@@ -99,7 +122,10 @@ fn answer(mut stream: TcpStream, file: &File) -> Result<()> {
             }
             if have >= HEADER {
                 want = HEADER + usize::try_from(word(&buffer, 8))?;
-                ensure!(want <= buffer.len(), "a message of {want} bytes is too long");
+                ensure!(
+                    want <= buffer.len(),
+                    "a message of {want} bytes is too long"
+                );
             }
         }
         file.write_all_at(&buffer[HEADER..want], word(&buffer, 0))?;

@@ -49,7 +49,16 @@ impl Host {
 impl Hosts {
     /// Two fresh hosts that see each other and nothing else.
     pub fn new() -> Result<Hosts> {
-        let (a, b) = (Host { net: Namespace::new()?, ip: A }, Host { net: Namespace::new()?, ip: B });
+        let (a, b) = (
+            Host {
+                net: Namespace::new()?,
+                ip: A,
+            },
+            Host {
+                net: Namespace::new()?,
+                ip: B,
+            },
+        );
         a.net.link("eth0", &b.net, [A, B])?;
         Ok(Hosts { a, b })
     }
@@ -73,7 +82,8 @@ pub struct Relay {
 impl Relay {
     /// Relays what connects to `listen` on `host` to `to`, without delay until one is set.
     pub fn start(host: &Host, listen: SocketAddr, to: SocketAddr) -> Result<Relay> {
-        let bind = || TcpListener::bind(listen).with_context(|| format!("cannot listen on {listen}"));
+        let bind =
+            || TcpListener::bind(listen).with_context(|| format!("cannot listen on {listen}"));
         let listener = Arc::new(host.inside(bind)?);
         let one_way_nanos = Arc::new(AtomicU64::new(0));
         let (accepting, delay) = (Arc::clone(&listener), Arc::clone(&one_way_nanos));
@@ -82,7 +92,10 @@ impl Relay {
             std::thread::spawn(move || accept(&accepting, to, &delay));
             Ok(())
         })?;
-        Ok(Relay { listener, one_way_nanos })
+        Ok(Relay {
+            listener,
+            one_way_nanos,
+        })
     }
 
     /// Sets the round trip that the relay adds.
@@ -102,7 +115,9 @@ impl Drop for Relay {
 fn accept(listener: &TcpListener, to: SocketAddr, delay: &Arc<AtomicU64>) {
     while let Ok((near, _)) = listener.accept() {
         // A server that is not there yet looks like a refused connection: the near end is closed.
-        let Ok(far) = TcpStream::connect(to) else { continue };
+        let Ok(far) = TcpStream::connect(to) else {
+            continue;
+        };
         if let Err(error) = carry(near, far, delay) {
             eprintln!("relay: {error}");
         }

@@ -40,7 +40,9 @@ fn start() -> Result<u8> {
             Ok(0)
         }
         Some(sandbox::INNER) => {
-            let data = args.get(2).context("the inner process wants its data directory")?;
+            let data = args
+                .get(2)
+                .context("the inner process wants its data directory")?;
             let options = Options::parse_from(args.iter().take(1).chain(args.iter().skip(3)));
             inner(Path::new(data), options)
         }
@@ -56,10 +58,17 @@ fn outer(options: Options) -> Result<u8> {
     let needs_engine = loads
         .iter()
         .filter(|(_, load)| !load.needs().no_engines || load.needs().daemons)
-        .any(|(_, load)| load.columns().iter().any(|column| column.needs_engine() && options.wants(*column)));
+        .any(|(_, load)| {
+            load.columns()
+                .iter()
+                .any(|column| column.needs_engine() && options.wants(*column))
+        });
     let binary = binary(&options)?;
     if needs_engine && !binary.exists() {
-        bail!("{} is not there: `cargo build --release`, or leave out its columns by --columns", binary.display());
+        bail!(
+            "{} is not there: `cargo build --release`, or leave out its columns by --columns",
+            binary.display()
+        );
     }
     let dir = match &options.dir {
         Some(dir) => dir.clone(),
@@ -77,7 +86,14 @@ fn inner(data: &Path, mut options: Options) -> Result<u8> {
     let base = sandbox::enter(data, &needed)?;
     let machine = report::Machine::new(); // counts the processors before they are restricted
     let _held = sandbox::set_regime(options.regime)?;
-    measure_all(&machine, &Setting { base, options, binary })
+    measure_all(
+        &machine,
+        &Setting {
+            base,
+            options,
+            binary,
+        },
+    )
 }
 
 fn measure_all(machine: &report::Machine, setting: &Setting) -> Result<u8> {
@@ -102,7 +118,8 @@ fn measure_all(machine: &report::Machine, setting: &Setting) -> Result<u8> {
     }
     if let Some(path) = &setting.options.json {
         let text = serde_json::to_string_pretty(&machine.json(setting, benches))?;
-        std::fs::write(path, text + "\n").with_context(|| format!("cannot write {}", path.display()))?;
+        std::fs::write(path, text + "\n")
+            .with_context(|| format!("cannot write {}", path.display()))?;
     }
     Ok(code)
 }
@@ -116,19 +133,30 @@ fn chosen(names: &[String]) -> Result<Vec<(&'static str, Box<dyn Load>)>> {
         }
     }
     let wanted = |known: &str| names.iter().any(|name| name == known || name == "all");
-    Ok(loads.into_iter().filter(|(known, _)| wanted(known)).collect())
+    Ok(loads
+        .into_iter()
+        .filter(|(known, _)| wanted(known))
+        .collect())
 }
 
 fn list() -> Result<()> {
-    loads::all().iter().try_for_each(|(name, load)| report::show(&format!("{name:<12} {}\n", load.about())))
+    loads::all()
+        .iter()
+        .try_for_each(|(name, load)| report::show(&format!("{name:<12} {}\n", load.about())))
 }
 
 fn binary(options: &Options) -> Result<PathBuf> {
-    options.binary.clone().map_or_else(|| beside("understudy"), Ok)
+    options
+        .binary
+        .clone()
+        .map_or_else(|| beside("understudy"), Ok)
 }
 
 /// A path relative to this program's own directory.
 fn beside(path: &str) -> Result<PathBuf> {
     let exe = std::env::current_exe()?;
-    Ok(exe.parent().context("this program lies in no directory")?.join(path))
+    Ok(exe
+        .parent()
+        .context("this program lies in no directory")?
+        .join(path))
 }

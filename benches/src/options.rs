@@ -62,7 +62,15 @@ impl Column {
 
     /// Whether the understudy binary is needed.
     pub fn needs_engine(self) -> bool {
-        matches!(self, Column::Fuse | Column::Ours | Column::Before | Column::Fsync | Column::Ring | Column::Async)
+        matches!(
+            self,
+            Column::Fuse
+                | Column::Ours
+                | Column::Before
+                | Column::Fsync
+                | Column::Ring
+                | Column::Async
+        )
     }
 }
 

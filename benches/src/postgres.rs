@@ -18,8 +18,14 @@ const READY_WITHIN: Duration = Duration::from_secs(60);
 const SCALE: &str = "10";
 const CLIENTS: &str = "4";
 /// Alike in every column. No checkpoint and no vacuum at a moment of their own; everything that makes commits durable on.
-const SETTINGS: [&str; 6] =
-    ["shared_buffers=256MB", "max_wal_size=8GB", "checkpoint_timeout=1h", "autovacuum=off", "fsync=on", "synchronous_commit=on"];
+const SETTINGS: [&str; 6] = [
+    "shared_buffers=256MB",
+    "max_wal_size=8GB",
+    "checkpoint_timeout=1h",
+    "autovacuum=off",
+    "fsync=on",
+    "synchronous_commit=on",
+];
 
 /// Where the programs are and whom they run as.
 struct Install {
@@ -32,13 +38,26 @@ impl Install {
     /// The newest one on this machine.
     fn find() -> Result<Install> {
         let bin = testbed::sql::postgresql("")?.into();
-        let id = |flag| -> Result<u32> { Ok(run(Command::new("id").args([flag, "postgres"]))?.trim().parse()?) };
-        Ok(Install { bin, uid: id("-u")?, gid: id("-g")? })
+        let id = |flag| -> Result<u32> {
+            Ok(run(Command::new("id").args([flag, "postgres"]))?
+                .trim()
+                .parse()?)
+        };
+        Ok(Install {
+            bin,
+            uid: id("-u")?,
+            gid: id("-g")?,
+        })
     }
 
     fn command(&self, name: &str) -> Command {
         let mut command = Command::new(self.bin.join(name));
-        command.uid(self.uid).gid(self.gid).current_dir("/").env("LC_ALL", "C").env("PGUSER", "postgres");
+        command
+            .uid(self.uid)
+            .gid(self.gid)
+            .current_dir("/")
+            .env("LC_ALL", "C")
+            .env("PGUSER", "postgres");
         command
     }
 
@@ -46,7 +65,10 @@ impl Install {
     fn directory(&self, path: &Path) -> Result<()> {
         fs::create_dir(path)?;
         chown(path, Some(self.uid), Some(self.gid))?;
-        Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o700))?)
+        Ok(fs::set_permissions(
+            path,
+            fs::Permissions::from_mode(0o700),
+        )?)
     }
 }
 
@@ -76,20 +98,48 @@ impl Database {
         let socket = rig.path(&format!("socket-{}", column.name()));
         install.directory(&data)?;
         install.directory(&socket)?;
-        run(install.command("initdb").args(["--auth=trust", "--no-sync", "-D"]).arg(&data))?;
+        run(install
+            .command("initdb")
+            .args(["--auth=trust", "--no-sync", "-D"])
+            .arg(&data))?;
         let peer = column == Column::Peer;
         if peer {
-            let mut rules = OpenOptions::new().append(true).open(data.join("pg_hba.conf"))?;
+            let mut rules = OpenOptions::new()
+                .append(true)
+                .open(data.join("pg_hba.conf"))?;
             writeln!(rules, "host replication all samenet trust")?;
         }
-        let listen = if peer { rig.hosts().a.at(PORT).ip().to_string() } else { String::new() };
+        let listen = if peer {
+            rig.hosts().a.at(PORT).ip().to_string()
+        } else {
+            String::new()
+        };
         let name = format!("postgres-{}", column.name());
-        let server = launch(rig, &rig.hosts().a, &install, &name, &data, &socket, &listen)?;
-        let mut database = Database { standby: None, server, install, socket };
+        let server = launch(
+            rig,
+            &rig.hosts().a,
+            &install,
+            &name,
+            &data,
+            &socket,
+            &listen,
+        )?;
+        let mut database = Database {
+            standby: None,
+            server,
+            install,
+            socket,
+        };
         if peer {
             database.add_standby(rig)?;
         }
-        run(database.client("pgbench").args(["--initialize", "--quiet", "--scale", SCALE, "postgres"]))?;
+        run(database.client("pgbench").args([
+            "--initialize",
+            "--quiet",
+            "--scale",
+            SCALE,
+            "postgres",
+        ]))?;
         Ok(database)
     }
 
@@ -101,7 +151,16 @@ impl Database {
     /// The same with so many clients.
     pub fn bench_by(&mut self, clients: &str, seconds: u64) -> Result<Score> {
         let mut pgbench = self.client("pgbench");
-        pgbench.args(["--no-vacuum", "--client", clients, "--jobs", "2", "--time", &seconds.to_string(), "postgres"]);
+        pgbench.args([
+            "--no-vacuum",
+            "--client",
+            clients,
+            "--jobs",
+            "2",
+            "--time",
+            &seconds.to_string(),
+            "postgres",
+        ]);
         let said = run(&mut pgbench)?;
         self.server.check()?;
         self.standby.as_mut().map_or(Ok(()), Server::check)?;
@@ -115,7 +174,10 @@ impl Database {
         self.sql("DROP TABLE IF EXISTS heavy")?;
         self.checkpoint()?;
         self.sql(&format!("CREATE TABLE heavy AS SELECT n, repeat(md5(n::text), 32) FROM generate_series(1, {rows}) n"))?;
-        run(self.install.command("pg_ctl").args(["kill", "QUIT", &self.server.pid().to_string()]))?;
+        run(self
+            .install
+            .command("pg_ctl")
+            .args(["kill", "QUIT", &self.server.pid().to_string()]))?;
         while self.server.check().is_ok() {
             std::thread::sleep(Duration::from_millis(10)); // it kills its own children after 5 s
         }
@@ -125,7 +187,15 @@ impl Database {
             forget_pages(&data)?;
         }
         let start = Instant::now();
-        self.server = launch(rig, &rig.hosts().a, &self.install, &format!("postgres-{}", column.name()), &data, &self.socket, "")?;
+        self.server = launch(
+            rig,
+            &rig.hosts().a,
+            &self.install,
+            &format!("postgres-{}", column.name()),
+            &data,
+            &self.socket,
+            "",
+        )?;
         Ok(start.elapsed())
     }
 
@@ -138,16 +208,40 @@ impl Database {
     fn add_standby(&mut self, rig: &mut Rig) -> Result<()> {
         let primary = rig.hosts().a.at(PORT);
         rig.add_relay(PORT, primary)?;
-        let from = if rig.via(PORT) == PORT { primary } else { rig.hosts().b.at(rig.via(PORT)) };
-        let source = format!("host={} port={} application_name=standby", from.ip(), from.port());
+        let from = if rig.via(PORT) == PORT {
+            primary
+        } else {
+            rig.hosts().b.at(rig.via(PORT))
+        };
+        let source = format!(
+            "host={} port={} application_name=standby",
+            from.ip(),
+            from.port()
+        );
         let data = rig.path("peer-b").join("pg");
         let socket = rig.path("socket-standby");
         self.install.directory(&data)?;
         self.install.directory(&socket)?;
         let mut copy = self.install.command("pg_basebackup");
-        copy.args(["--write-recovery-conf", "--no-sync", "--checkpoint=fast", "-d", &source, "-D"]).arg(&data);
+        copy.args([
+            "--write-recovery-conf",
+            "--no-sync",
+            "--checkpoint=fast",
+            "-d",
+            &source,
+            "-D",
+        ])
+        .arg(&data);
         rig.hosts().b.inside(|| run(&mut copy))?;
-        self.standby = Some(launch(rig, &rig.hosts().b, &self.install, "postgres-standby", &data, &socket, "")?);
+        self.standby = Some(launch(
+            rig,
+            &rig.hosts().b,
+            &self.install,
+            "postgres-standby",
+            &data,
+            &socket,
+            "",
+        )?);
         self.sql("ALTER SYSTEM SET synchronous_standby_names = 'standby'")?;
         self.sql("SELECT pg_reload_conf()")?;
         let end = Instant::now() + READY_WITHIN;
@@ -171,13 +265,18 @@ impl Database {
     }
 
     fn sql(&self, statement: &str) -> Result<String> {
-        let said = run(self.client("psql").args(testbed::sql::PSQL).args(["-c", statement]))?;
+        let said = run(self
+            .client("psql")
+            .args(testbed::sql::PSQL)
+            .args(["-c", statement]))?;
         Ok(said.trim().to_owned())
     }
 
     fn client(&self, name: &str) -> Command {
         let mut command = self.install.command(name);
-        command.env("PGHOST", &self.socket).env("PGPORT", PORT.to_string());
+        command
+            .env("PGHOST", &self.socket)
+            .env("PGPORT", PORT.to_string());
         command
     }
 }
@@ -186,17 +285,37 @@ fn forget_pages(path: &Path) -> Result<()> {
     if path.is_dir() {
         return fs::read_dir(path)?.try_for_each(|entry| forget_pages(&entry?.path()));
     }
-    Ok(rustix::fs::fadvise(fs::File::open(path)?, 0, None, rustix::fs::Advice::DontNeed)?)
+    Ok(rustix::fs::fadvise(
+        fs::File::open(path)?,
+        0,
+        None,
+        rustix::fs::Advice::DontNeed,
+    )?)
 }
 
-fn launch(rig: &Rig, host: &Host, install: &Install, name: &str, data: &Path, socket: &Path, listen: &str) -> Result<Server> {
+fn launch(
+    rig: &Rig,
+    host: &Host,
+    install: &Install,
+    name: &str,
+    data: &Path,
+    socket: &Path,
+    listen: &str,
+) -> Result<Server> {
     let mut command = install.command("postgres");
-    command.arg("-D").arg(data).arg("-k").arg(socket).args(["-h", listen, "-p", &PORT.to_string()]);
+    command
+        .arg("-D")
+        .arg(data)
+        .arg("-k")
+        .arg(socket)
+        .args(["-h", listen, "-p", &PORT.to_string()]);
     command.args(SETTINGS.iter().flat_map(|setting| ["-c", setting]));
     let log = rig.log(name);
     // SIGINT is its fast shutdown.
     let server = host.inside(|| Server::start(name, &mut command, log, Signal::INT))?;
-    server.wait_for("line that it accepts connections", READY_WITHIN, |line| line.contains("ready to accept"))?;
+    server.wait_for("line that it accepts connections", READY_WITHIN, |line| {
+        line.contains("ready to accept")
+    })?;
     Ok(server)
 }
 
@@ -205,7 +324,10 @@ fn parse(said: &str) -> Option<Score> {
         let line = said.lines().find_map(|line| line.strip_prefix(prefix))?;
         line.split_whitespace().next()?.parse().ok()
     };
-    Some(Score { tps: number("tps = ")?, latency_ms: number("latency average = ")? })
+    Some(Score {
+        tps: number("tps = ")?,
+        latency_ms: number("latency average = ")?,
+    })
 }
 
 #[cfg(test)]
@@ -216,7 +338,13 @@ mod tests {
     fn the_score_is_read_from_what_pgbench_prints() {
         let said = "number of clients: 4\nlatency average = 1.312 ms\ninitial connection time = 5.1 ms\n\
                     tps = 3048.734 (without initial connection time)\n";
-        assert_eq!(parse(said), Some(Score { tps: 3048.734, latency_ms: 1.312 }));
+        assert_eq!(
+            parse(said),
+            Some(Score {
+                tps: 3048.734,
+                latency_ms: 1.312
+            })
+        );
         assert_eq!(parse("tps = nothing"), None);
     }
 }

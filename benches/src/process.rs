@@ -44,7 +44,13 @@ impl Server {
         if let Some(err) = child.stderr.take() {
             forward(err, file, sender);
         }
-        Ok(Server { name: name.to_owned(), child, lines, log, stop })
+        Ok(Server {
+            name: name.to_owned(),
+            child,
+            lines,
+            log,
+            stop,
+        })
     }
 
     /// Process id of the server.
@@ -53,14 +59,28 @@ impl Server {
     }
 
     /// Waits for a line that `is_it` accepts.
-    pub fn wait_for(&self, what: &str, within: Duration, is_it: impl Fn(&str) -> bool) -> Result<()> {
+    pub fn wait_for(
+        &self,
+        what: &str,
+        within: Duration,
+        is_it: impl Fn(&str) -> bool,
+    ) -> Result<()> {
         let end = Instant::now() + within;
         loop {
-            match self.lines.recv_timeout(end.saturating_duration_since(Instant::now())) {
+            match self
+                .lines
+                .recv_timeout(end.saturating_duration_since(Instant::now()))
+            {
                 Ok(line) if is_it(&line) => return Ok(()),
                 Ok(_) => {}
-                Err(RecvTimeoutError::Timeout) => bail!("{}: no {what} within {within:?}; {}", self.name, self.tail()),
-                Err(RecvTimeoutError::Disconnected) => bail!("{} ended before {what}; {}", self.name, self.tail()),
+                Err(RecvTimeoutError::Timeout) => bail!(
+                    "{}: no {what} within {within:?}; {}",
+                    self.name,
+                    self.tail()
+                ),
+                Err(RecvTimeoutError::Disconnected) => {
+                    bail!("{} ended before {what}; {}", self.name, self.tail())
+                }
             }
         }
     }
@@ -69,7 +89,11 @@ impl Server {
     pub fn check(&mut self) -> Result<()> {
         match self.child.try_wait()? {
             None => Ok(()),
-            Some(status) => bail!("{} ended ({status}) while measured; {}", self.name, self.tail()),
+            Some(status) => bail!(
+                "{} ended ({status}) while measured; {}",
+                self.name,
+                self.tail()
+            ),
         }
     }
 
@@ -89,7 +113,11 @@ impl Server {
         let text = fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         let last = lines[lines.len().saturating_sub(8)..].join(" | ");
-        if last.is_empty() { "it said nothing".to_owned() } else { format!("it said: {last}") }
+        if last.is_empty() {
+            "it said nothing".to_owned()
+        } else {
+            format!("it said: {last}")
+        }
     }
 }
 
@@ -105,7 +133,10 @@ impl Drop for Server {
             }
             std::thread::sleep(Duration::from_millis(5));
         }
-        eprintln!("benches: {} did not end within {STOP_WITHIN:?} and was killed", self.name);
+        eprintln!(
+            "benches: {} did not end within {STOP_WITHIN:?} and was killed",
+            self.name
+        );
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -138,15 +169,25 @@ pub struct Memory {
 /// Reads the memory of `pid`.
 pub fn memory(pid: u32) -> Result<Memory> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    Ok(Memory { now: number(&status, "VmRSS:")? * KIB_IN_MB, peak: number(&status, "VmHWM:")? * KIB_IN_MB })
+    Ok(Memory {
+        now: number(&status, "VmRSS:")? * KIB_IN_MB,
+        peak: number(&status, "VmHWM:")? * KIB_IN_MB,
+    })
 }
 
 /// Seconds of processor time that `pid` has used, its own and the kernel's for it.
 pub fn cpu_seconds(pid: u32) -> Result<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     // The name may hold blanks and parentheses: fields are counted after its end.
-    let (_, fields) = stat.rsplit_once(')').context("/proc/PID/stat has no name")?;
-    let ticks: f64 = fields.split_whitespace().skip(11).take(2).filter_map(|field| field.parse::<f64>().ok()).sum();
+    let (_, fields) = stat
+        .rsplit_once(')')
+        .context("/proc/PID/stat has no name")?;
+    let ticks: f64 = fields
+        .split_whitespace()
+        .skip(11)
+        .take(2)
+        .filter_map(|field| field.parse::<f64>().ok())
+        .sum();
     Ok(ticks / TICKS_PER_SECOND)
 }
 
@@ -155,15 +196,24 @@ pub fn cpu_of_threads(pid: u32) -> Result<f64> {
     let mut sum = 0.0;
     for task in fs::read_dir(format!("/proc/{pid}/task"))? {
         // A thread may end between the listing and the look.
-        let Ok(stat) = fs::read_to_string(task?.path().join("schedstat")) else { continue };
-        sum += stat.split_whitespace().next().context("schedstat is empty")?.parse::<f64>()?;
+        let Ok(stat) = fs::read_to_string(task?.path().join("schedstat")) else {
+            continue;
+        };
+        sum += stat
+            .split_whitespace()
+            .next()
+            .context("schedstat is empty")?
+            .parse::<f64>()?;
     }
     Ok(sum / 1e9)
 }
 
 /// Memory of `pid` in MB, what is shared counted in part.
 pub fn proportional(pid: u32) -> Result<f64> {
-    Ok(number(&fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?, "Pss:")? * KIB_IN_MB)
+    Ok(number(
+        &fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?,
+        "Pss:",
+    )? * KIB_IN_MB)
 }
 
 /// Context switches of all threads of `pid`.
@@ -171,23 +221,35 @@ pub fn switches(pid: u32) -> Result<f64> {
     let mut sum = 0.0;
     for task in fs::read_dir(format!("/proc/{pid}/task"))? {
         // A thread may end between the listing and the look.
-        let Ok(status) = fs::read_to_string(task?.path().join("status")) else { continue };
-        sum += number(&status, "voluntary_ctxt_switches:")? + number(&status, "nonvoluntary_ctxt_switches:")?;
+        let Ok(status) = fs::read_to_string(task?.path().join("status")) else {
+            continue;
+        };
+        sum += number(&status, "voluntary_ctxt_switches:")?
+            + number(&status, "nonvoluntary_ctxt_switches:")?;
     }
     Ok(sum)
 }
 
 /// Bytes that `pid` has caused to be written to disks.
 pub fn disk_bytes(pid: u32) -> Result<f64> {
-    number(&fs::read_to_string(format!("/proc/{pid}/io"))?, "write_bytes:")
+    number(
+        &fs::read_to_string(format!("/proc/{pid}/io"))?,
+        "write_bytes:",
+    )
 }
 
 /// Bytes that `host` has sent and received.
 pub fn wire_bytes(host: &Host) -> Result<f64> {
     // /proc/net follows the thread; /sys follows its mount.
     let text = host.inside(|| Ok(fs::read_to_string("/proc/thread-self/net/dev")?))?;
-    let line = text.lines().find_map(|line| line.trim().strip_prefix("eth0:")).context("host without eth0")?;
-    let fields: Vec<f64> = line.split_whitespace().filter_map(|field| field.parse().ok()).collect();
+    let line = text
+        .lines()
+        .find_map(|line| line.trim().strip_prefix("eth0:"))
+        .context("host without eth0")?;
+    let fields: Vec<f64> = line
+        .split_whitespace()
+        .filter_map(|field| field.parse().ok())
+        .collect();
     Ok(fields.first().context("no receive count")? + fields.get(8).context("no send count")?)
 }
 

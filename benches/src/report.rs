@@ -31,7 +31,10 @@ pub struct Machine {
 impl Machine {
     /// This one.
     pub fn new() -> Machine {
-        let kernel = rustix::system::uname().release().to_string_lossy().into_owned();
+        let kernel = rustix::system::uname()
+            .release()
+            .to_string_lossy()
+            .into_owned();
         let cpus = std::thread::available_parallelism().map_or(0, usize::from);
         Machine { kernel, cpus }
     }
@@ -39,7 +42,11 @@ impl Machine {
     /// First lines of the output.
     pub fn heading(&self, setting: &Setting) -> String {
         let options = &setting.options;
-        let trust = if options.quick { "; quick: figures not to be trusted" } else { "" };
+        let trust = if options.quick {
+            "; quick: figures not to be trusted"
+        } else {
+            ""
+        };
         format!(
             "kernel {}, {} CPU{}, regime {}{trust}\n\
              readings: median (min–max) of rounds; ratios: median (min–max) of the rounds' ratios\n",
@@ -61,7 +68,10 @@ impl Machine {
 }
 
 fn regime(setting: &Setting) -> String {
-    json!(setting.options.regime).as_str().unwrap_or_default().to_owned()
+    json!(setting.options.regime)
+        .as_str()
+        .unwrap_or_default()
+        .to_owned()
 }
 
 /// One bench as a table: the readings, what they are to the plain directory, and the aims.
@@ -70,7 +80,11 @@ pub fn table(name: &str, load: &dyn Load, series: &Series, setting: &Setting) ->
     for metric in load.metrics() {
         out += &rows(metric, series);
     }
-    for aim in load.aims().iter().filter(|aim| aim.applies(setting.options.regime)) {
+    for aim in load
+        .aims()
+        .iter()
+        .filter(|aim| aim.applies(setting.options.regime))
+    {
         let _ = writeln!(out, "  {}", aim_line(aim, series));
     }
     out
@@ -80,14 +94,27 @@ pub fn table(name: &str, load: &dyn Load, series: &Series, setting: &Setting) ->
 fn rows(metric: &Metric, series: &Series) -> String {
     let mut out = String::new();
     for column in COLUMNS {
-        let Some(summary) = Summary::of(&series.values(column, metric.name)) else { continue };
+        let Some(summary) = Summary::of(&series.values(column, metric.name)) else {
+            continue;
+        };
         if out.is_empty() {
-            let unit = if metric.unit.is_empty() { String::new() } else { format!(", {}", metric.unit) };
+            let unit = if metric.unit.is_empty() {
+                String::new()
+            } else {
+                format!(", {}", metric.unit)
+            };
             let _ = writeln!(out, "  {}{unit}", metric.name);
         }
         let ratio = Summary::of(&series.ratios(metric.name, column, Reference::To(Column::Plain)));
-        let to_plain = ratio.filter(|_| column != Column::Plain).map(|ratio| format!("{} × plain", range(ratio)));
-        let line = format!("    {:<6} {:<28} {}", column.name(), range(summary), to_plain.unwrap_or_default());
+        let to_plain = ratio
+            .filter(|_| column != Column::Plain)
+            .map(|ratio| format!("{} × plain", range(ratio)));
+        let line = format!(
+            "    {:<6} {:<28} {}",
+            column.name(),
+            range(summary),
+            to_plain.unwrap_or_default()
+        );
         let _ = writeln!(out, "{}", line.trim_end());
     }
     out
@@ -105,15 +132,31 @@ fn aim_line(aim: &Aim, series: &Series) -> String {
     match Summary::of(&series.ratios(aim.metric, aim.column, aim.reference)) {
         None => format!("aim: {}, {what} {bound}: not measured", aim.metric),
         Some(summary) => {
-            let reached = if aim.bound.holds(aim.of(summary)) { "yes" } else { "no" };
-            format!("aim: {}, {what} = {}, {}{bound}: reached {reached}", aim.metric, range(summary), if aim.tail { "p95 " } else { "" })
+            let reached = if aim.bound.holds(aim.of(summary)) {
+                "yes"
+            } else {
+                "no"
+            };
+            format!(
+                "aim: {}, {what} = {}, {}{bound}: reached {reached}",
+                aim.metric,
+                range(summary),
+                if aim.tail { "p95 " } else { "" }
+            )
         }
     }
 }
 
 fn range(summary: Summary) -> String {
-    let tail = summary.p95.map_or_else(String::new, |p95| format!(", p95 {}", figure(p95)));
-    format!("{} ({}–{}{tail})", figure(summary.median), figure(summary.min), figure(summary.max))
+    let tail = summary
+        .p95
+        .map_or_else(String::new, |p95| format!(", p95 {}", figure(p95)));
+    format!(
+        "{} ({}–{}{tail})",
+        figure(summary.median),
+        figure(summary.min),
+        figure(summary.max)
+    )
 }
 
 /// Three significant digits.
@@ -136,13 +179,21 @@ pub fn bench_json(name: &str, load: &dyn Load, series: &Series, setting: &Settin
                 .filter_map(|column| {
                     let rounds = series.values(*column, metric.name);
                     let summary = Summary::of(&rounds)?;
-                    Some((column.name().to_owned(), json!({ "summary": summary, "rounds": rounds })))
+                    Some((
+                        column.name().to_owned(),
+                        json!({ "summary": summary, "rounds": rounds }),
+                    ))
                 })
                 .collect();
             json!({ "name": metric.name, "unit": metric.unit, "columns": columns })
         })
         .collect();
-    let aims: Vec<Value> = load.aims().iter().filter(|aim| aim.applies(setting.options.regime)).map(|aim| aim_json(aim, series)).collect();
+    let aims: Vec<Value> = load
+        .aims()
+        .iter()
+        .filter(|aim| aim.applies(setting.options.regime))
+        .map(|aim| aim_json(aim, series))
+        .collect();
     json!({ "name": name, "about": load.about(), "rounds": series.len(), "metrics": metrics, "aims": aims })
 }
 
@@ -173,24 +224,40 @@ pub fn show(text: &str) -> Result<()> {
 /// The columns that are measured: what the bench knows and the command line wants. The floor is computed.
 pub fn columns(load: &dyn Load, setting: &Setting) -> Vec<Column> {
     let own = load.columns();
-    let before = setting.options.before.is_some() && !load.needs().no_engines && own.contains(&Column::Ours);
-    own.iter().copied().filter(|column| setting.options.wants(*column)).chain(before.then_some(Column::Before)).collect()
+    let before =
+        setting.options.before.is_some() && !load.needs().no_engines && own.contains(&Column::Ours);
+    own.iter()
+        .copied()
+        .filter(|column| setting.options.wants(*column))
+        .chain(before.then_some(Column::Before))
+        .collect()
 }
 
 /// Measures all rounds of `load`.
 pub fn measure(name: &str, load: &mut dyn Load, setting: &Setting) -> Result<Series> {
     let columns = columns(load, setting);
     let mut rig = Rig::new(setting, name, &columns, load.needs())?;
-    let count = setting.options.rounds.unwrap_or_else(|| load.rounds(setting.options.quick)).min(load.most_rounds());
+    let count = setting
+        .options
+        .rounds
+        .unwrap_or_else(|| load.rounds(setting.options.quick))
+        .min(load.most_rounds());
     let series = rounds(name, load, &mut rig, &columns, count);
     load.finish();
     series
 }
 
-fn rounds(name: &str, load: &mut dyn Load, rig: &mut Rig, columns: &[Column], count: u32) -> Result<Series> {
+fn rounds(
+    name: &str,
+    load: &mut dyn Load,
+    rig: &mut Rig,
+    columns: &[Column],
+    count: u32,
+) -> Result<Series> {
     for column in columns {
         eprintln!("{name}: preparing {}", column.name());
-        load.prepare(rig, *column).with_context(|| format!("{name}, preparing {}", column.name()))?;
+        load.prepare(rig, *column)
+            .with_context(|| format!("{name}, preparing {}", column.name()))?;
     }
     let mut series = Series::default();
     for number in 0..count {
@@ -199,7 +266,9 @@ fn rounds(name: &str, load: &mut dyn Load, rig: &mut Rig, columns: &[Column], co
             let column = columns[(turn + number as usize) % columns.len()];
             eprintln!("{name}: round {} of {count}, {}", number + 1, column.name());
             rig.settle()?;
-            let readings = load.run(rig, column).with_context(|| format!("{name}, {}", column.name()))?;
+            let readings = load
+                .run(rig, column)
+                .with_context(|| format!("{name}, {}", column.name()))?;
             rig.check(column)?;
             round.insert(column, readings);
         }

@@ -40,7 +40,12 @@ pub struct Needs {
 
 impl Needs {
     /// Hosts with daemons, made by the bench itself.
-    pub const CLUSTER: Needs = Needs { relay: false, wire: false, no_engines: true, daemons: true };
+    pub const CLUSTER: Needs = Needs {
+        relay: false,
+        wire: false,
+        no_engines: true,
+        daemons: true,
+    };
 }
 
 /// Directories and servers of one bench; everything ends with this value.
@@ -68,15 +73,40 @@ impl Rig {
     pub fn new(context: &Setting, bench: &str, columns: &[Column], needs: Needs) -> Result<Rig> {
         let root = context.base.join(bench);
         let pairs = [OURS, BEFORE, FSYNC, RING, ASYNC];
-        let replicas = pairs.iter().flat_map(|side| [side.column.name().to_owned() + "-a", side.replica.to_owned()]);
-        for name in ["plain", "fuse", "raw-a", "raw-b", "peer-a", "peer-b", "logs"].map(str::to_owned).into_iter().chain(replicas) {
+        let replicas = pairs.iter().flat_map(|side| {
+            [
+                side.column.name().to_owned() + "-a",
+                side.replica.to_owned(),
+            ]
+        });
+        for name in [
+            "plain", "fuse", "raw-a", "raw-b", "peer-a", "peer-b", "logs",
+        ]
+        .map(str::to_owned)
+        .into_iter()
+        .chain(replicas)
+        {
             fs::create_dir_all(root.join(name))?;
         }
         let hosts = Hosts::new()?;
         let context = context.clone();
-        let mut rig = Rig { root, context, fuse: None, pair: None, others: Vec::new(), echo: None, relays: Vec::new(), needs, hosts };
+        let mut rig = Rig {
+            root,
+            context,
+            fuse: None,
+            pair: None,
+            others: Vec::new(),
+            echo: None,
+            relays: Vec::new(),
+            needs,
+            hosts,
+        };
         if needs.wire && columns.contains(&Column::Raw) {
-            rig.echo = Some(Echo::start(&rig.hosts.b, rig.log("echo"), &rig.root.join("raw-b").join("echoed"))?);
+            rig.echo = Some(Echo::start(
+                &rig.hosts.b,
+                rig.log("echo"),
+                &rig.root.join("raw-b").join("echoed"),
+            )?);
             rig.add_relay(echo::PORT, rig.hosts.b.at(echo::PORT))?;
         }
         if columns.contains(&Column::Fuse) {
@@ -86,7 +116,11 @@ impl Rig {
             if columns.contains(&side.column) && !needs.no_engines {
                 rig.add_relay(side.port, rig.hosts.b.at(side.port))?;
                 let pair = Pair::start(&rig, side)?;
-                if side.column == Column::Ours { rig.pair = Some(pair) } else { rig.others.push(pair) }
+                if side.column == Column::Ours {
+                    rig.pair = Some(pair)
+                } else {
+                    rig.others.push(pair)
+                }
             }
         }
         Ok(rig)
@@ -99,7 +133,12 @@ impl Rig {
 
     /// For how long pages of the console are open.
     pub fn pages_time(&self) -> std::time::Duration {
-        std::time::Duration::from_secs(self.context.options.pages_seconds.unwrap_or(self.size(40, 10)))
+        std::time::Duration::from_secs(
+            self.context
+                .options
+                .pages_seconds
+                .unwrap_or(self.size(40, 10)),
+        )
     }
 
     /// Small counts?
@@ -154,7 +193,11 @@ impl Rig {
 
     /// The port of host B that leads to what `port` names, through the relay when this bench wants relays.
     pub fn via(&self, port: u16) -> u16 {
-        if self.needs.relay { port + RELAYED } else { port }
+        if self.needs.relay {
+            port + RELAYED
+        } else {
+            port
+        }
     }
 
     /// When this bench wants relays: one on host B from above `port` to `to`.
@@ -184,7 +227,11 @@ impl Rig {
         match column {
             Column::Fuse => self.fuse.as_mut().map_or(Ok(()), Mounted::check),
             Column::Ours => self.pair.as_mut().map_or(Ok(()), Pair::check),
-            _ => self.others.iter_mut().filter(|pair| pair.side.column == column).try_for_each(Pair::check),
+            _ => self
+                .others
+                .iter_mut()
+                .filter(|pair| pair.side.column == column)
+                .try_for_each(Pair::check),
         }
     }
 }
@@ -196,7 +243,10 @@ impl Drop for Rig {
         self.fuse = None;
         self.echo = None;
         if let Err(error) = fs::remove_dir_all(&self.root) {
-            eprintln!("benches: {} could not be removed: {error}", self.root.display());
+            eprintln!(
+                "benches: {} could not be removed: {error}",
+                self.root.display()
+            );
         }
     }
 }
@@ -215,16 +265,43 @@ pub struct Side {
 }
 
 /// As it is without a word about it.
-pub const OURS: Side = Side { port: 7400, column: Column::Ours, ack: "memory", nodes: ["primary", "secondary"], replica: "ours-b" };
+pub const OURS: Side = Side {
+    port: 7400,
+    column: Column::Ours,
+    ack: "memory",
+    nodes: ["primary", "secondary"],
+    replica: "ours-b",
+};
 /// As it was: beside ours, what a change has cost.
-const BEFORE: Side =
-    Side { port: 7402, column: Column::Before, ack: "memory", nodes: ["before-primary", "before-secondary"], replica: "before-b" };
+const BEFORE: Side = Side {
+    port: 7402,
+    column: Column::Before,
+    ack: "memory",
+    nodes: ["before-primary", "before-secondary"],
+    replica: "before-b",
+};
 /// For who flushes what matters.
-const FSYNC: Side =
-    Side { port: 7401, column: Column::Fsync, ack: "fsync", nodes: ["fsync-primary", "fsync-secondary"], replica: "fsync-b" };
-const RING: Side = Side { port: 7403, column: Column::Ring, ack: "fsync", nodes: ["ring-primary", "ring-secondary"], replica: "ring-b" };
-const ASYNC: Side =
-    Side { port: 7404, column: Column::Async, ack: "async", nodes: ["async-primary", "async-secondary"], replica: "async-b" };
+const FSYNC: Side = Side {
+    port: 7401,
+    column: Column::Fsync,
+    ack: "fsync",
+    nodes: ["fsync-primary", "fsync-secondary"],
+    replica: "fsync-b",
+};
+const RING: Side = Side {
+    port: 7403,
+    column: Column::Ring,
+    ack: "fsync",
+    nodes: ["ring-primary", "ring-secondary"],
+    replica: "ring-b",
+};
+const ASYNC: Side = Side {
+    port: 7404,
+    column: Column::Async,
+    ack: "async",
+    nodes: ["async-primary", "async-secondary"],
+    replica: "async-b",
+};
 
 const READY_WITHIN: Duration = Duration::from_secs(30);
 const IN_SYNC_WITHIN: Duration = Duration::from_secs(120);
@@ -266,23 +343,50 @@ impl Mounted {
         Mounted::start(rig, "the FUSE mount", command, "fuse", dir)
     }
 
-    fn start(rig: &Rig, name: &str, mut command: Command, log: &str, dir: PathBuf) -> Result<Mounted> {
+    fn start(
+        rig: &Rig,
+        name: &str,
+        mut command: Command,
+        log: &str,
+        dir: PathBuf,
+    ) -> Result<Mounted> {
         let log = rig.log(log);
-        let server = rig.hosts().a.inside(|| Server::start(name, &mut command, log, Signal::TERM))?;
-        let mounted = Mounted { server: Some(server), dir };
-        mounted.server().wait_for("ready line", READY_WITHIN, is_ready)?;
-        let kind = rustix::fs::statfs(&mounted.dir).with_context(|| format!("{name}: cannot look at its directory"))?.f_type;
-        ensure!(kind == FUSE_SUPER_MAGIC, "{name} says `ready`, but its directory is no FUSE file system (type {kind:#x})");
+        let server = rig
+            .hosts()
+            .a
+            .inside(|| Server::start(name, &mut command, log, Signal::TERM))?;
+        let mounted = Mounted {
+            server: Some(server),
+            dir,
+        };
+        mounted
+            .server()
+            .wait_for("ready line", READY_WITHIN, is_ready)?;
+        let kind = rustix::fs::statfs(&mounted.dir)
+            .with_context(|| format!("{name}: cannot look at its directory"))?
+            .f_type;
+        ensure!(
+            kind == FUSE_SUPER_MAGIC,
+            "{name} says `ready`, but its directory is no FUSE file system (type {kind:#x})"
+        );
         Ok(mounted)
     }
 
     fn server(&self) -> &Server {
-        self.server.as_ref().expect("the server is taken in drop only")
+        self.server
+            .as_ref()
+            .expect("the server is taken in drop only")
     }
 
     fn has_queues(&self) -> bool {
-        let mut threads = fs::read_dir(format!("/proc/{}/task", self.pid())).into_iter().flatten().flatten();
-        threads.any(|thread| fs::read_to_string(thread.path().join("comm")).is_ok_and(|name| name.starts_with("fuse-cpu")))
+        let mut threads = fs::read_dir(format!("/proc/{}/task", self.pid()))
+            .into_iter()
+            .flatten()
+            .flatten();
+        threads.any(|thread| {
+            fs::read_to_string(thread.path().join("comm"))
+                .is_ok_and(|name| name.starts_with("fuse-cpu"))
+        })
     }
 
     /// Process id of the engine.
@@ -292,7 +396,10 @@ impl Mounted {
 
     /// Fails when the engine ended.
     pub fn check(&mut self) -> Result<()> {
-        self.server.as_mut().expect("the server is taken in drop only").check()
+        self.server
+            .as_mut()
+            .expect("the server is taken in drop only")
+            .check()
     }
 }
 
@@ -315,7 +422,13 @@ impl Pair {
         }
         let secondary = receive(rig, &key, side)?;
         let replica = rig.path(side.replica);
-        let pair = Pair { primary: Pair::primary(rig, side)?, secondary: Some(secondary), side, replica, probes: 0 };
+        let pair = Pair {
+            primary: Pair::primary(rig, side)?,
+            secondary: Some(secondary),
+            side,
+            replica,
+            probes: 0,
+        };
         pair.in_sync()?;
         Ok(pair)
     }
@@ -324,15 +437,28 @@ impl Pair {
     fn primary(rig: &Rig, side: Side) -> Result<Mounted> {
         let dir = rig.dir(side.column);
         let mut command = understudy(rig, side.nodes[0]);
-        command.arg("mount").arg(&dir).arg("--to").arg(rig.hosts().b.at(rig.via(side.port)).to_string());
-        command.arg("--key").arg(rig.path("key")).args(["--name", "bench", "--ack", side.ack, "--json"]);
+        command
+            .arg("mount")
+            .arg(&dir)
+            .arg("--to")
+            .arg(rig.hosts().b.at(rig.via(side.port)).to_string());
+        command
+            .arg("--key")
+            .arg(rig.path("key"))
+            .args(["--name", "bench", "--ack", side.ack, "--json"]);
         if rig.regime() == Regime::LowLatency {
             command.arg("--low-latency");
         }
         let ring = side.column == Column::Ring;
-        command.env("UNDERSTUDY_FUSE_TRANSPORT", if ring { "io_uring" } else { "device" });
+        command.env(
+            "UNDERSTUDY_FUSE_TRANSPORT",
+            if ring { "io_uring" } else { "device" },
+        );
         let mounted = Mounted::start(rig, "the primary", command, side.nodes[0], dir)?;
-        ensure!(!ring || mounted.has_queues(), "this kernel has no FUSE over io_uring: leave column `ring` out by --columns");
+        ensure!(
+            !ring || mounted.has_queues(),
+            "this kernel has no FUSE over io_uring: leave column `ring` out by --columns"
+        );
         Ok(mounted)
     }
 
@@ -349,24 +475,42 @@ impl Pair {
 
     /// Process id of the secondary's engine.
     pub fn secondary_pid(&self) -> Result<u32> {
-        Ok(self.secondary.as_ref().context("the secondary was lost")?.pid())
+        Ok(self
+            .secondary
+            .as_ref()
+            .context("the secondary was lost")?
+            .pid())
     }
 
     /// Memory that the primary and the secondary have had at most, in MB.
     pub fn peaks(&self) -> Result<[f64; 2]> {
-        Ok([process::memory(self.primary.pid())?.peak, process::memory(self.secondary_pid()?)?.peak])
+        Ok([
+            process::memory(self.primary.pid())?.peak,
+            process::memory(self.secondary_pid()?)?.peak,
+        ])
     }
 
     /// Kills the secondary and waits until the primary goes on alone.
     pub fn lose_secondary(&mut self) -> Result<()> {
-        self.secondary.take().context("the secondary was lost already")?.kill()?;
-        self.primary.server().wait_for("state ALONE", READY_WITHIN, |line| is_state(line, "ALONE"))
+        self.secondary
+            .take()
+            .context("the secondary was lost already")?
+            .kill()?;
+        self.primary
+            .server()
+            .wait_for("state ALONE", READY_WITHIN, |line| is_state(line, "ALONE"))
     }
 
     /// The secondary ends in order; the primary goes on alone.
     pub fn stop_secondary(&mut self) -> Result<()> {
-        drop(self.secondary.take().context("the secondary was lost already")?);
-        self.primary.server().wait_for("state ALONE", READY_WITHIN, |line| is_state(line, "ALONE"))
+        drop(
+            self.secondary
+                .take()
+                .context("the secondary was lost already")?,
+        );
+        self.primary
+            .server()
+            .wait_for("state ALONE", READY_WITHIN, |line| is_state(line, "ALONE"))
     }
 
     /// Starts the secondary again. Gives the time from the moment they are connected until they are in sync.
@@ -381,31 +525,61 @@ impl Pair {
     pub fn resync_begins(&mut self, rig: &Rig) -> Result<()> {
         self.secondary = Some(receive(rig, &rig.path("key"), self.side)?);
         let server = self.primary.server();
-        server.wait_for("resync", IN_SYNC_WITHIN, |line| json_field(line, "reason_code").is_some_and(|code| code == "resync"))
+        server.wait_for("resync", IN_SYNC_WITHIN, |line| {
+            json_field(line, "reason_code").is_some_and(|code| code == "resync")
+        })
     }
 
     /// Waits until the resync has ended.
     pub fn in_sync(&self) -> Result<()> {
-        self.primary.server().wait_for("state PRIM, in sync,", RESYNC_WITHIN, |line| is_state(line, "PRIM"))
+        self.primary
+            .server()
+            .wait_for("state PRIM, in sync,", RESYNC_WITHIN, |line| {
+                is_state(line, "PRIM")
+            })
     }
 
     /// Whether they are in sync already; forgets earlier lines.
     pub fn is_in_sync(&self) -> bool {
-        self.primary.server().new_lines().iter().any(|line| is_state(line, "PRIM"))
+        self.primary
+            .server()
+            .new_lines()
+            .iter()
+            .any(|line| is_state(line, "PRIM"))
     }
 
     /// The primary is killed while alone and starts again; the secondary waits for it. Gives the time from its start
     /// until they are in sync: recovery of the log included.
-    pub fn primary_returns(self, rig: &Rig, reboot: impl FnOnce() -> Result<()>) -> Result<(Pair, Duration)> {
-        let Pair { mut primary, secondary, side, replica, probes } = self;
+    pub fn primary_returns(
+        self,
+        rig: &Rig,
+        reboot: impl FnOnce() -> Result<()>,
+    ) -> Result<(Pair, Duration)> {
+        let Pair {
+            mut primary,
+            secondary,
+            side,
+            replica,
+            probes,
+        } = self;
         drop(secondary);
-        primary.server.take().context("the primary ended already")?.kill()?;
+        primary
+            .server
+            .take()
+            .context("the primary ended already")?
+            .kill()?;
         drop(primary);
         reboot()?;
         let secondary = receive(rig, &rig.path("key"), side)?;
         let start = Instant::now();
         let primary = Pair::primary(rig, side)?;
-        let pair = Pair { primary, secondary: Some(secondary), side, replica, probes };
+        let pair = Pair {
+            primary,
+            secondary: Some(secondary),
+            side,
+            replica,
+            probes,
+        };
         pair.in_sync()?;
         Ok((pair, start.elapsed()))
     }
@@ -414,10 +588,18 @@ impl Pair {
     pub fn rest(&self, rig: &Rig) -> Result<()> {
         let end = Instant::now() + REST_WITHIN;
         loop {
-            let said = run(understudy(rig, self.side.nodes[0]).args(["resync", "bench", "--estimate", "--json"]))?;
-            let marked: Value = serde_json::from_str(&said).with_context(|| format!("the estimate is unknown: {said}"))?;
+            let said = run(understudy(rig, self.side.nodes[0]).args([
+                "resync",
+                "bench",
+                "--estimate",
+                "--json",
+            ]))?;
+            let marked: Value = serde_json::from_str(&said)
+                .with_context(|| format!("the estimate is unknown: {said}"))?;
             let count = |field: &str| marked[field].as_u64().unwrap_or(u64::MAX);
-            if marked["everything"] == false && count("directories") + count("files") + count("attributes") < AT_REST {
+            if marked["everything"] == false
+                && count("directories") + count("files") + count("attributes") < AT_REST
+            {
                 return Ok(());
             }
             ensure!(Instant::now() < end, "much is marked still: {marked}");
@@ -428,14 +610,19 @@ impl Pair {
     /// The primary's counters, as status shows them.
     pub fn counters(&self, rig: &Rig) -> Result<Value> {
         let status = self.status(rig)?;
-        let counters = status.pointer("/counters").or_else(|| status.pointer("/modules/0/counters"));
-        counters.cloned().with_context(|| format!("status has no counters: {status}"))
+        let counters = status
+            .pointer("/counters")
+            .or_else(|| status.pointer("/modules/0/counters"));
+        counters
+            .cloned()
+            .with_context(|| format!("status has no counters: {status}"))
     }
 
     /// What `understudy status --json` says of the primary.
     fn status(&self, rig: &Rig) -> Result<Value> {
         let said = run(understudy(rig, self.side.nodes[0]).args(["status", "bench", "--json"]))?;
-        serde_json::from_str(&said).with_context(|| format!("status said something unknown: {said}"))
+        serde_json::from_str(&said)
+            .with_context(|| format!("status said something unknown: {said}"))
     }
 
     /// `understudy verify`, until it has ended.
@@ -446,8 +633,16 @@ impl Pair {
     /// Fails when an engine ended or the primary went on alone.
     pub fn check(&mut self) -> Result<()> {
         self.primary.check()?;
-        self.secondary.as_mut().context("the secondary was lost")?.check()?;
-        let lost = self.primary.server().new_lines().into_iter().find(|line| is_state(line, "ALONE"));
+        self.secondary
+            .as_mut()
+            .context("the secondary was lost")?
+            .check()?;
+        let lost = self
+            .primary
+            .server()
+            .new_lines()
+            .into_iter()
+            .find(|line| is_state(line, "ALONE"));
         if let Some(line) = lost {
             bail!("the pair fell out of sync while measured: {line}");
         }
@@ -466,28 +661,49 @@ impl Pair {
         if self.side.ack == ASYNC.ack {
             std::thread::sleep(Duration::from_secs(1)); // as far as it may lag
         }
-        let found = fs::read_to_string(self.replica.join(PROBE)).context("the secondary lacks a file that was written")?;
-        ensure!(found == text, "the secondary has `{found}` where `{text}` was written");
+        let found = fs::read_to_string(self.replica.join(PROBE))
+            .context("the secondary lacks a file that was written")?;
+        ensure!(
+            found == text,
+            "the secondary has `{found}` where `{text}` was written"
+        );
         Ok(())
     }
 }
 
 fn receive(rig: &Rig, key: &Path, side: Side) -> Result<Server> {
     let mut command = understudy(rig, side.nodes[1]);
-    command.arg("receive").arg(rig.path(side.replica)).arg("--listen").arg(rig.hosts().b.at(side.port).to_string());
-    command.arg("--key").arg(key).args(["--name", "bench", "--json"]);
+    command
+        .arg("receive")
+        .arg(rig.path(side.replica))
+        .arg("--listen")
+        .arg(rig.hosts().b.at(side.port).to_string());
+    command
+        .arg("--key")
+        .arg(key)
+        .args(["--name", "bench", "--json"]);
     let log = rig.log(side.nodes[1]);
-    let server = rig.hosts().b.inside(|| Server::start("the secondary", &mut command, log, Signal::TERM))?;
+    let server = rig
+        .hosts()
+        .b
+        .inside(|| Server::start("the secondary", &mut command, log, Signal::TERM))?;
     server.wait_for("ready line", READY_WITHIN, is_ready)?;
     Ok(server)
 }
 
 /// The binary with state and run directories of its own: two nodes live on this machine.
 fn understudy(rig: &Rig, node: &str) -> Command {
-    let earlier = rig.context.options.before.as_deref().filter(|_| BEFORE.nodes.contains(&node));
+    let earlier = rig
+        .context
+        .options
+        .before
+        .as_deref()
+        .filter(|_| BEFORE.nodes.contains(&node));
     let mut command = Command::new(earlier.unwrap_or(rig.binary()));
     for option in ["config", "state", "run"] {
-        command.arg(format!("--{option}")).arg(rig.path(&format!("{node}-{option}")));
+        command
+            .arg(format!("--{option}"))
+            .arg(rig.path(&format!("{node}-{option}")));
     }
     command
 }
@@ -508,8 +724,12 @@ fn json_field(line: &str, field: &str) -> Option<String> {
 fn is_mount_point(dir: &Path) -> bool {
     use std::os::unix::fs::MetadataExt;
     // A dead FUSE mount cannot even be looked at: that is one as well.
-    let Ok(here) = std::fs::metadata(dir) else { return true };
-    dir.parent().and_then(|parent| std::fs::metadata(parent).ok()).is_some_and(|above| above.dev() != here.dev())
+    let Ok(here) = std::fs::metadata(dir) else {
+        return true;
+    };
+    dir.parent()
+        .and_then(|parent| std::fs::metadata(parent).ok())
+        .is_some_and(|above| above.dev() != here.dev())
 }
 
 #[cfg(test)]
@@ -518,8 +738,13 @@ mod tests {
 
     #[test]
     fn lines_of_the_contract_are_understood() {
-        let state = r#"{"schema":1,"event":"state","state":"PRIM","data":"uptodate","reason":"in sync"}"#;
-        assert!(is_ready("ready") && is_ready(r#"{"schema":1,"event":"ready","time":"x"}"#) && !is_ready(state));
+        let state =
+            r#"{"schema":1,"event":"state","state":"PRIM","data":"uptodate","reason":"in sync"}"#;
+        assert!(
+            is_ready("ready")
+                && is_ready(r#"{"schema":1,"event":"ready","time":"x"}"#)
+                && !is_ready(state)
+        );
         assert!(is_state(state, "PRIM") && !is_state(state, "ALONE") && !is_state("noise", "PRIM"));
     }
 }

@@ -30,7 +30,8 @@ struct RunDir {
 
 impl RunDir {
     fn new(parent: &Path) -> Result<RunDir> {
-        fs::create_dir_all(parent).with_context(|| format!("cannot create {}", parent.display()))?;
+        fs::create_dir_all(parent)
+            .with_context(|| format!("cannot create {}", parent.display()))?;
         let parent = parent.canonicalize()?;
         remove_stale(&parent)?;
         let path = parent.join(format!("run-{}", std::process::id()));
@@ -44,7 +45,10 @@ impl RunDir {
 impl Drop for RunDir {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.path) {
-            eprintln!("benches: {} could not be removed: {error}", self.path.display());
+            eprintln!(
+                "benches: {} could not be removed: {error}",
+                self.path.display()
+            );
         }
     }
 }
@@ -54,7 +58,9 @@ fn remove_stale(parent: &Path) -> Result<()> {
     for entry in fs::read_dir(parent)? {
         let entry = entry?;
         let ours = entry.file_name().to_string_lossy().starts_with("run-");
-        let Ok(lock) = File::open(entry.path().join(LOCK)) else { continue };
+        let Ok(lock) = File::open(entry.path().join(LOCK)) else {
+            continue;
+        };
         if ours && rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok() {
             fs::remove_dir_all(entry.path())?;
         }
@@ -70,7 +76,15 @@ pub fn run_inside(parent: &Path, binary: &Path) -> Result<u8> {
     let run = RunDir::new(parent)?;
     let mut signals = signal_hook::iterator::Signals::new([SIGINT, SIGTERM, SIGHUP])?;
     let mut inner = Command::new("unshare")
-        .args(["--mount", "--pid", "--ipc", "--fork", "--kill-child", "--mount-proc", "--"])
+        .args([
+            "--mount",
+            "--pid",
+            "--ipc",
+            "--fork",
+            "--kill-child",
+            "--mount-proc",
+            "--",
+        ])
         .arg(std::env::current_exe()?)
         .arg(INNER)
         .arg(&run.path)
@@ -96,7 +110,14 @@ pub fn run_inside(parent: &Path, binary: &Path) -> Result<u8> {
 }
 
 fn exit_code(status: ExitStatus, interrupted: bool) -> u8 {
-    if interrupted { 130 } else { status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1) }
+    if interrupted {
+        130
+    } else {
+        status
+            .code()
+            .and_then(|code| u8::try_from(code).ok())
+            .unwrap_or(1)
+    }
 }
 
 /// The inner process, first thing: end with the outer one, and put the data where every user can reach it.
@@ -109,11 +130,22 @@ pub fn enter(data: &Path, needed: &[&Path]) -> Result<PathBuf> {
     let anchor = ANCHORS
         .into_iter()
         .map(Path::new)
-        .find(|anchor| anchor.is_dir() && !data.starts_with(anchor) && !needed.iter().any(|p| p.starts_with(anchor)))
+        .find(|anchor| {
+            anchor.is_dir()
+                && !data.starts_with(anchor)
+                && !needed.iter().any(|p| p.starts_with(anchor))
+        })
         .with_context(|| format!("no free directory among {ANCHORS:?} to mount the data at"))?;
-    rustix::mount::mount_bind(data, anchor).with_context(|| format!("cannot mount the data at {}", anchor.display()))?;
+    rustix::mount::mount_bind(data, anchor)
+        .with_context(|| format!("cannot mount the data at {}", anchor.display()))?;
     // PostgreSQL's shared memory files would survive its death.
-    rustix::mount::mount("tmpfs", "/dev/shm", "tmpfs", rustix::mount::MountFlags::empty(), None)?;
+    rustix::mount::mount(
+        "tmpfs",
+        "/dev/shm",
+        "tmpfs",
+        rustix::mount::MountFlags::empty(),
+        None,
+    )?;
     Ok(anchor.to_path_buf())
 }
 
@@ -129,13 +161,20 @@ pub fn set_regime(regime: Regime) -> Result<Held> {
     match regime {
         Regime::AsIs => Ok(Held { _latency: None }),
         Regime::LowLatency => {
-            let mut file = OpenOptions::new().write(true).open(LATENCY).with_context(|| format!("cannot open {LATENCY}"))?;
+            let mut file = OpenOptions::new()
+                .write(true)
+                .open(LATENCY)
+                .with_context(|| format!("cannot open {LATENCY}"))?;
             file.write_all(&0_i32.to_ne_bytes())?;
-            Ok(Held { _latency: Some(file) }) // the kernel forgets it when the file is closed
+            Ok(Held {
+                _latency: Some(file),
+            }) // the kernel forgets it when the file is closed
         }
         Regime::OneCpu => {
             let allowed = rustix::thread::sched_getaffinity(None)?;
-            let first = (0..CpuSet::MAX_CPU).find(|cpu| allowed.is_set(*cpu)).context("no processor is allowed")?;
+            let first = (0..CpuSet::MAX_CPU)
+                .find(|cpu| allowed.is_set(*cpu))
+                .context("no processor is allowed")?;
             let mut one = CpuSet::new();
             one.set(first);
             rustix::thread::sched_setaffinity(None, &one)?;

@@ -69,22 +69,39 @@ pub struct Aim {
 impl Aim {
     /// An aim for our column that holds in every regime.
     pub const fn ours(metric: &'static str, reference: Reference, bound: Bound) -> Aim {
-        Aim { metric, column: Column::Ours, reference, bound, regimes: &[], tail: false }
+        Aim {
+            metric,
+            column: Column::Ours,
+            reference,
+            bound,
+            regimes: &[],
+            tail: false,
+        }
     }
 
     /// The same for the column with `ack = fsync`.
     pub const fn fsync(metric: &'static str, reference: Reference, bound: Bound) -> Aim {
-        Aim { column: Column::Fsync, ..Aim::ours(metric, reference, bound) }
+        Aim {
+            column: Column::Fsync,
+            ..Aim::ours(metric, reference, bound)
+        }
     }
 
     /// The same for the 95th percentile of our reading.
     pub const fn tail(metric: &'static str, bound: Bound) -> Aim {
-        Aim { tail: true, ..Aim::ours(metric, Reference::Itself, bound) }
+        Aim {
+            tail: true,
+            ..Aim::ours(metric, Reference::Itself, bound)
+        }
     }
 
     /// What of the rounds is held against it.
     pub fn of(&self, summary: Summary) -> f64 {
-        if self.tail { summary.p95.unwrap_or(summary.max) } else { summary.median }
+        if self.tail {
+            summary.p95.unwrap_or(summary.max)
+        } else {
+            summary.median
+        }
     }
 
     /// Whether the aim speaks about `regime`.
@@ -117,10 +134,19 @@ impl Summary {
         sorted.sort_by(f64::total_cmp);
         let (min, max) = (*sorted.first()?, *sorted.last()?);
         let mid = sorted.len() / 2;
-        let median = if sorted.len() % 2 == 1 { sorted[mid] } else { (sorted[mid - 1] + sorted[mid]) / 2.0 };
+        let median = if sorted.len() % 2 == 1 {
+            sorted[mid]
+        } else {
+            (sorted[mid - 1] + sorted[mid]) / 2.0
+        };
         let rank = (sorted.len() * 95).div_ceil(100);
         let p95 = (sorted.len() >= TAIL_FROM).then(|| sorted[rank - 1]);
-        Some(Summary { median, min, max, p95 })
+        Some(Summary {
+            median,
+            min,
+            max,
+            p95,
+        })
     }
 }
 
@@ -143,7 +169,10 @@ impl Series {
 
     /// The readings of one figure in one column, round by round; rounds without it are left out.
     pub fn values(&self, column: Column, metric: &str) -> Vec<f64> {
-        self.rounds.iter().filter_map(|round| reading(round, column, metric)).collect()
+        self.rounds
+            .iter()
+            .filter_map(|round| reading(round, column, metric))
+            .collect()
     }
 
     /// Per-round ratios of `column` to `reference`.
@@ -171,7 +200,10 @@ mod tests {
     use super::*;
 
     fn round(plain: f64, ours: f64) -> Round {
-        Round::from([(Column::Plain, Readings::from([("rate", plain)])), (Column::Ours, Readings::from([("rate", ours)]))])
+        Round::from([
+            (Column::Plain, Readings::from([("rate", plain)])),
+            (Column::Ours, Readings::from([("rate", ours)])),
+        ])
     }
 
     #[test]
@@ -181,28 +213,54 @@ mod tests {
             series.push(round(plain, ours));
         }
         let ratios = series.ratios("rate", Column::Ours, Reference::To(Column::Plain));
-        assert_eq!(Summary::of(&ratios), Some(Summary { median: 0.5, min: 0.4, max: 0.6, p95: None }));
+        assert_eq!(
+            Summary::of(&ratios),
+            Some(Summary {
+                median: 0.5,
+                min: 0.4,
+                max: 0.6,
+                p95: None
+            })
+        );
     }
 
     #[test]
     fn a_round_without_the_reference_gives_no_ratio() {
         let mut series = Series::default();
         series.push(round(0.0, 5.0));
-        assert!(series.ratios("rate", Column::Ours, Reference::To(Column::Plain)).is_empty());
-        assert!(series.ratios("rate", Column::Ours, Reference::To(Column::Fuse)).is_empty());
-        assert_eq!(series.ratios("rate", Column::Ours, Reference::Itself), [5.0]);
+        assert!(
+            series
+                .ratios("rate", Column::Ours, Reference::To(Column::Plain))
+                .is_empty()
+        );
+        assert!(
+            series
+                .ratios("rate", Column::Ours, Reference::To(Column::Fuse))
+                .is_empty()
+        );
+        assert_eq!(
+            series.ratios("rate", Column::Ours, Reference::Itself),
+            [5.0]
+        );
     }
 
     #[test]
     fn the_median_of_an_even_number_lies_between() {
-        assert_eq!(Summary::of(&[4.0, 1.0, 2.0, 3.0]).map(|s| s.median), Some(2.5));
+        assert_eq!(
+            Summary::of(&[4.0, 1.0, 2.0, 3.0]).map(|s| s.median),
+            Some(2.5)
+        );
         assert_eq!(Summary::of(&[]), None);
     }
 
     #[test]
     fn the_tail_is_what_95_of_100_do_not_exceed() {
-        let rounds = |n: u32| Summary::of(&(1..=n).map(f64::from).collect::<Vec<_>>()).and_then(|s| s.p95);
-        assert_eq!((rounds(19), rounds(20), rounds(50), rounds(100)), (None, Some(19.0), Some(48.0), Some(95.0)));
+        let rounds =
+            |n: u32| Summary::of(&(1..=n).map(f64::from).collect::<Vec<_>>()).and_then(|s| s.p95);
+        assert_eq!(
+            (rounds(19), rounds(20), rounds(50), rounds(100)),
+            (None, Some(19.0), Some(48.0), Some(95.0))
+        );
     }
 
     #[test]

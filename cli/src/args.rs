@@ -16,7 +16,12 @@ use std::time::Duration;
 
 /// Keeps a directory identical on two servers, so that the other one can go on when one dies.
 #[derive(Debug, Parser)]
-#[command(name = "understudy", version, propagate_version = true, subcommand_required = true)]
+#[command(
+    name = "understudy",
+    version,
+    propagate_version = true,
+    subcommand_required = true
+)]
 #[command(after_help = "Try it on this machine: understudy demo")]
 pub struct Cli {
     #[command(flatten)]
@@ -50,12 +55,17 @@ pub struct Global {
 impl Global {
     /// Everything is in its usual place.
     pub fn usual(&self) -> bool {
-        [&self.config, &self.state, &self.run].into_iter().eq([CONFIG, STATE, RUN].map(Path::new))
+        [&self.config, &self.state, &self.run]
+            .into_iter()
+            .eq([CONFIG, STATE, RUN].map(Path::new))
     }
 
     /// The directories an engine is given.
     pub fn places(&self) -> Places {
-        Places { state: self.state.clone(), run: self.run.clone() }
+        Places {
+            state: self.state.clone(),
+            run: self.run.clone(),
+        }
     }
 }
 
@@ -350,8 +360,15 @@ fn rate(word: &str) -> Result<u64, String> {
     let size = word.strip_suffix("/s").unwrap_or(word).trim();
     let digits = size.len() - size.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (number, unit) = size.split_at(digits);
-    let factor = UNITS.iter().find(|(known, _)| *known == unit.trim()).map(|(_, factor)| *factor);
-    let bytes = number.parse::<u64>().ok().zip(factor).and_then(|(number, factor)| number.checked_mul(factor));
+    let factor = UNITS
+        .iter()
+        .find(|(known, _)| *known == unit.trim())
+        .map(|(_, factor)| *factor);
+    let bytes = number
+        .parse::<u64>()
+        .ok()
+        .zip(factor)
+        .and_then(|(number, factor)| number.checked_mul(factor));
     match bytes {
         Some(bytes) if bytes > 0 => Ok(bytes),
         _ => Err("expected a size a second, such as 50MiB/s, 800kB/s or 1GB/s".into()),

@@ -11,7 +11,9 @@ pub use fsrepl::node::{primary, receive};
 
 /// Keys from `key`; without a file, no protection (the arguments made sure that this was asked for).
 pub fn auth(key: Option<&Path>) -> Result<Auth, Failure> {
-    let Some(file) = key else { return Ok(Auth::Insecure) };
+    let Some(file) = key else {
+        return Ok(Auth::Insecure);
+    };
     match KeyRing::load(file) {
         Ok(ring) => Ok(Auth::Keys(ring)),
         Err(why) => Err(Failure::new(
@@ -26,7 +28,12 @@ pub fn auth(key: Option<&Path>) -> Result<Auth, Failure> {
 /// Makes a key file; an existing one is never overwritten.
 pub fn keygen(file: &Path) -> Result<(), Failure> {
     KeyRing::generate_file(file).map(|_| ()).map_err(|why| {
-        Failure::new(FailureKind::Failed, "cannot make a key file", why.to_string(), "name a new file in a directory that exists")
+        Failure::new(
+            FailureKind::Failed,
+            "cannot make a key file",
+            why.to_string(),
+            "name a new file in a directory that exists",
+        )
     })
 }
 
@@ -36,6 +43,11 @@ pub fn list(run: &Path) -> Result<Vec<String>, Failure> {
 }
 
 /// Asks the engine of `name`.
-pub fn ask<A: DeserializeOwned>(run: &Path, name: &str, request: &Request, timeout: Duration) -> Result<A, Failure> {
+pub fn ask<A: DeserializeOwned>(
+    run: &Path,
+    name: &str,
+    request: &Request,
+    timeout: Duration,
+) -> Result<A, Failure> {
     fsrepl::node::control::call(run, name, request, timeout)
 }

@@ -43,7 +43,9 @@ pub fn complain(failure: &Failure) {
 
 /// Names and paths may hold any byte; a message stays one line.
 pub fn one_line(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
+    text.chars()
+        .map(|c| if c.is_control() { ' ' } else { c })
+        .collect()
 }
 
 /// Prints what an engine reports, as text or as JSON.
@@ -52,7 +54,9 @@ pub fn reporter(json: bool) -> Reporter {
     Arc::new(move |event| {
         let mut printer = printer.lock().unwrap_or_else(PoisonError::into_inner);
         match printer.render(&event, SystemTime::now()) {
-            Some(rendered) => STATES.write(std::io::stdout(), format!("{rendered}\n").as_bytes(), || ()),
+            Some(rendered) => {
+                STATES.write(std::io::stdout(), format!("{rendered}\n").as_bytes(), || ())
+            }
             None => {
                 if let EngineEvent::Notice(notice) = event {
                     tracing::info!("{notice}");
@@ -73,11 +77,17 @@ impl Printer {
     fn render(&mut self, event: &EngineEvent, now: SystemTime) -> Option<String> {
         match event {
             EngineEvent::Notice(_) => None,
-            EngineEvent::Ready if self.json => Some(json!({"schema": SCHEMA, "event": "ready", "time": time(now)}).to_string()),
+            EngineEvent::Ready if self.json => {
+                Some(json!({"schema": SCHEMA, "event": "ready", "time": time(now)}).to_string())
+            }
             EngineEvent::Ready => Some("ready".into()),
             EngineEvent::State(change) => {
                 self.seq += 1;
-                Some(if self.json { self.state_json(change, now).to_string() } else { state_text(change, now) })
+                Some(if self.json {
+                    self.state_json(change, now).to_string()
+                } else {
+                    state_text(change, now)
+                })
             }
         }
     }
@@ -93,7 +103,12 @@ impl Printer {
 
 fn state_text(change: &StateLine, now: SystemTime) -> String {
     let (state, data) = (state_word(change.state), data_word(change.data));
-    format!("{} {state} {data}  {} [{}]", time(now), one_line(&change.reason), change.reason_code)
+    format!(
+        "{} {state} {data}  {} [{}]",
+        time(now),
+        one_line(&change.reason),
+        change.reason_code
+    )
 }
 
 /// The contract's word.
@@ -136,16 +151,27 @@ pub fn explain(error: &clap::Error) -> Outcome {
 fn failure(error: &clap::Error) -> Failure {
     let rendered = error.render().to_string();
     let why = match error.kind() {
-        ErrorKind::MissingSubcommand | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => "no command given".into(),
+        ErrorKind::MissingSubcommand | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
+            "no command given".into()
+        }
         _ => reason(&rendered),
     };
-    Failure::new(FailureKind::Usage, "bad usage", why, format!("see `{} --help`", command(std::env::args())))
+    Failure::new(
+        FailureKind::Usage,
+        "bad usage",
+        why,
+        format!("see `{} --help`", command(std::env::args())),
+    )
 }
 
 /// Everything before the usage block, on one line.
 fn reason(rendered: &str) -> String {
     let mut line = String::new();
-    for part in rendered.lines().map(str::trim).take_while(|part| !part.starts_with("Usage:")) {
+    for part in rendered
+        .lines()
+        .map(str::trim)
+        .take_while(|part| !part.starts_with("Usage:"))
+    {
         let part = part.strip_prefix("error: ").unwrap_or(part);
         if part.is_empty() || part.starts_with("For more information") {
             continue;
@@ -165,7 +191,9 @@ fn reason(rendered: &str) -> String {
 /// `understudy mount`, as far as a command can be recognised among what was typed.
 fn command(words: impl Iterator<Item = String>) -> String {
     let known = crate::args::Cli::command();
-    let typed = words.skip(1).find(|word| known.find_subcommand(word).is_some());
+    let typed = words
+        .skip(1)
+        .find(|word| known.find_subcommand(word).is_some());
     typed.map_or_else(|| "understudy".into(), |word| format!("understudy {word}"))
 }
 
@@ -191,20 +219,36 @@ mod tests {
 
     #[test]
     fn text_lines() {
-        let mut printer = Printer { json: false, seq: 0 };
-        assert_eq!(printer.render(&EngineEvent::Ready, at()).as_deref(), Some("ready"));
+        let mut printer = Printer {
+            json: false,
+            seq: 0,
+        };
+        assert_eq!(
+            printer.render(&EngineEvent::Ready, at()).as_deref(),
+            Some("ready")
+        );
         assert_eq!(
             printer.render(&change(), at()).as_deref(),
-            Some("2023-11-14T22:13:20.123Z ALONE uptodate  no answer from 10.0.0.2:7400 for 1 s [peer_lost]")
+            Some(
+                "2023-11-14T22:13:20.123Z ALONE uptodate  no answer from 10.0.0.2:7400 for 1 s [peer_lost]"
+            )
         );
-        assert_eq!(printer.render(&EngineEvent::Notice("a word".into()), at()), None);
+        assert_eq!(
+            printer.render(&EngineEvent::Notice("a word".into()), at()),
+            None
+        );
     }
 
     #[test]
     fn json_lines_as_the_contract_has_them() {
         let mut printer = Printer { json: true, seq: 0 };
-        let ready: Value = serde_json::from_str(&printer.render(&EngineEvent::Ready, at()).expect("a line")).expect("JSON");
-        assert_eq!(ready, json!({"schema": 1, "event": "ready", "time": "2023-11-14T22:13:20.123Z"}));
+        let ready: Value =
+            serde_json::from_str(&printer.render(&EngineEvent::Ready, at()).expect("a line"))
+                .expect("JSON");
+        assert_eq!(
+            ready,
+            json!({"schema": 1, "event": "ready", "time": "2023-11-14T22:13:20.123Z"})
+        );
         for seq in 1..=3 {
             let line = printer.render(&change(), at()).expect("a line");
             assert!(!line.contains('\n'));
@@ -243,7 +287,16 @@ mod tests {
             &["understudy", "mount"],
             &["understudy", "mount", "/d", "--to", "nowhere", "--insecure"],
             &["understudy", "mount", "/d", "--to", "10.0.0.2:7400"],
-            &["understudy", "receive", "/d", "--listen", "10.0.0.2:7400", "--key", "k", "--insecure"],
+            &[
+                "understudy",
+                "receive",
+                "/d",
+                "--listen",
+                "10.0.0.2:7400",
+                "--key",
+                "k",
+                "--insecure",
+            ],
             &["understudy", "status", "--frobnicate"],
         ] {
             let line = line(words);
@@ -255,19 +308,28 @@ mod tests {
     #[test]
     fn points_at_the_help_of_the_command() {
         let typed = |words: &str| command(words.split(' ').map(str::to_owned));
-        assert_eq!(typed("/bin/understudy --json mount --peer-timeout 3"), "understudy mount");
+        assert_eq!(
+            typed("/bin/understudy --json mount --peer-timeout 3"),
+            "understudy mount"
+        );
         assert_eq!(typed("/bin/understudy mnt"), "understudy");
     }
 
     #[test]
     fn says_what_is_missing() {
         let line = line(&["understudy", "mount", "/d"]);
-        assert!(line.contains("--to <IP:PORT>") && line.contains("--key <FILE>"), "{line}");
+        assert!(
+            line.contains("--to <IP:PORT>") && line.contains("--key <FILE>"),
+            "{line}"
+        );
     }
 
     #[test]
     fn says_what_an_address_looks_like() {
         let line = line(&["understudy", "mount", "/d", "--to", "nowhere", "--insecure"]);
-        assert!(line.contains("nowhere") && line.contains("10.0.0.2:7400"), "{line}");
+        assert!(
+            line.contains("nowhere") && line.contains("10.0.0.2:7400"),
+            "{line}"
+        );
     }
 }

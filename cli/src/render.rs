@@ -15,13 +15,35 @@ const WIDTH: usize = 11;
 
 /// One block, without the blank line that separates blocks.
 pub fn replica(status: &Status, now: SystemTime) -> String {
-    let role = if status.role.is_empty() { String::new() } else { format!("  ({})", status.role) };
+    let role = if status.role.is_empty() {
+        String::new()
+    } else {
+        format!("  ({})", status.role)
+    };
     let mut lines = vec![format!("{}  {}{role}", status.name, standing(status))];
-    lines.push(row("why", &format!("{} [{}], {}", status.reason, status.reason_code, since_words(&status.since, now))));
+    lines.push(row(
+        "why",
+        &format!(
+            "{} [{}], {}",
+            status.reason,
+            status.reason_code,
+            since_words(&status.since, now)
+        ),
+    ));
     lines.push(row("directory", &status.directory.display().to_string()));
     lines.push(row("peer", status.peer.as_deref().unwrap_or("none")));
-    lines.extend(status.resync.as_ref().map(|resync| row("resync", &progress(resync))));
-    lines.extend(status.verify.as_ref().map(|verify| row("verify", &verify_line(verify))));
+    lines.extend(
+        status
+            .resync
+            .as_ref()
+            .map(|resync| row("resync", &progress(resync))),
+    );
+    lines.extend(
+        status
+            .verify
+            .as_ref()
+            .map(|verify| row("verify", &verify_line(verify))),
+    );
     let ack = status
         .ack
         .as_ref()
@@ -31,9 +53,15 @@ pub fn replica(status: &Status, now: SystemTime) -> String {
             _ => format!("acknowledged in {ack}, "),
         })
         .unwrap_or_default();
-    let generation = status.generation.map_or_else(|| "?".to_owned(), |generation| generation.to_string());
+    let generation = status
+        .generation
+        .map_or_else(|| "?".to_owned(), |generation| generation.to_string());
     lines.push(row("details", &format!("{ack}generation {generation}")));
-    let counters: Vec<String> = status.counters.iter().map(|(name, count)| format!("{} {count}", name.replace('_', " "))).collect();
+    let counters: Vec<String> = status
+        .counters
+        .iter()
+        .map(|(name, count)| format!("{} {count}", name.replace('_', " ")))
+        .collect();
     lines.push(row("counters", &counters.join(", ")));
     finish(&lines)
 }
@@ -51,9 +79,15 @@ pub fn standing(status: &Status) -> String {
 /// What a resync would take, in a line.
 pub fn estimate(estimate: &Estimate) -> String {
     if estimate.everything {
-        return "everything: all names and all content are compared, and what differs is sent".into();
+        return "everything: all names and all content are compared, and what differs is sent"
+            .into();
     }
-    let Estimate { directories, files, attributes, .. } = estimate;
+    let Estimate {
+        directories,
+        files,
+        attributes,
+        ..
+    } = estimate;
     let more = if estimate.more { ", and more" } else { "" };
     let most = bytes(estimate.bytes_at_most);
     format!(
@@ -80,20 +114,34 @@ fn phase(look: &VerifyStatus) -> String {
 fn verify_line(verify: &VerifyStatus) -> String {
     let done = verify.objects_done;
     match verify.running {
-        true => format!("{done} of {} objects, {}", verify.objects_total, verifying(verify)),
-        false => format!("{}: {done} objects, {} differences", phase(verify), verify.difference_count),
+        true => format!(
+            "{done} of {} objects, {}",
+            verify.objects_total,
+            verifying(verify)
+        ),
+        false => format!(
+            "{}: {done} objects, {} differences",
+            phase(verify),
+            verify.difference_count
+        ),
     }
 }
 
 /// What a verify found, a line each, and what it looked at.
 pub fn verified(ended: &VerifyStatus) -> String {
-    let mut lines: Vec<String> = ended.differences.iter().map(|found| difference(&found.difference)).collect();
+    let mut lines: Vec<String> = ended
+        .differences
+        .iter()
+        .map(|found| difference(&found.difference))
+        .collect();
     let (count, listed) = (ended.difference_count, ended.differences.len() as u64);
     if count > listed {
         lines.push(format!("and {} more", count - listed));
     }
     let (objects, read, seconds) = (ended.objects_done, bytes(ended.bytes_done), ended.seconds);
-    lines.push(format!("{objects} objects and {read} compared in {seconds:.1} s: {count} differences"));
+    lines.push(format!(
+        "{objects} objects and {read} compared in {seconds:.1} s: {count} differences"
+    ));
     finish(&lines)
 }
 
@@ -104,7 +152,11 @@ fn difference(found: &Difference) -> String {
         How::Replaced => "is another object on the other server".into(),
         How::Attributes => format!("differs in {}", found.what.join(", ")),
         How::Content => {
-            let ranges: Vec<String> = found.ranges.iter().map(|(from, length)| format!("{from}+{length}")).collect();
+            let ranges: Vec<String> = found
+                .ranges
+                .iter()
+                .map(|(from, length)| format!("{from}+{length}"))
+                .collect();
             format!("differs in content at {}", ranges.join(", "))
         }
     };
@@ -113,10 +165,12 @@ fn difference(found: &Difference) -> String {
 
 /// A row for each.
 pub fn newest_files(files: &[fsrepl::kept::NewestFile]) -> impl Iterator<Item = String> {
-    files
-        .iter()
-        .enumerate()
-        .map(|(at, file)| row(if at == 0 { "newest" } else { "" }, &format!("{} {:>10}  {}", file.time, bytes(file.bytes), file.name)))
+    files.iter().enumerate().map(|(at, file)| {
+        row(
+            if at == 0 { "newest" } else { "" },
+            &format!("{} {:>10}  {}", file.time, bytes(file.bytes), file.name),
+        )
+    })
 }
 
 pub fn kept(tree: &KeptTree) -> String {
@@ -127,30 +181,73 @@ pub fn kept(tree: &KeptTree) -> String {
         (None, false) => ("only what had changed", "new directories"),
         _ => ("everything that was there, being counted", "directories"),
     };
-    let mut lines = vec![format!("{name}  {id}"), row("kept", &tree.time), row("why", &tree.reason)];
-    lines.push(row("holds", &format!("{what}: {files} files, {} {folders}, {}", tree.directories, bytes(tree.bytes))));
+    let mut lines = vec![
+        format!("{name}  {id}"),
+        row("kept", &tree.time),
+        row("why", &tree.reason),
+    ];
+    lines.push(row(
+        "holds",
+        &format!(
+            "{what}: {files} files, {} {folders}, {}",
+            tree.directories,
+            bytes(tree.bytes)
+        ),
+    ));
     lines.extend(newest_files(&tree.newest_files));
     let renamed = &tree.renamed_in;
     if !renamed.is_empty() {
-        let more = if renamed.len() > 3 { format!(" and {} more", renamed.len() - 3) } else { String::new() };
-        lines.push(row("names", &format!("were added, moved or removed in {}{more}", renamed[..renamed.len().min(3)].join(", "))));
+        let more = if renamed.len() > 3 {
+            format!(" and {} more", renamed.len() - 3)
+        } else {
+            String::new()
+        };
+        lines.push(row(
+            "names",
+            &format!(
+                "were added, moved or removed in {}{more}",
+                renamed[..renamed.len().min(3)].join(", ")
+            ),
+        ));
     }
-    let node = tree.node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
+    let node = tree
+        .node
+        .as_ref()
+        .map(|node| format!(" on {node}"))
+        .unwrap_or_default();
     lines.push(row("where", &format!("{}{node}", tree.path.display())));
-    lines.push(row("use it", &format!("`understudy kept {name} export {id} DIR` copies it to DIR{node}")));
-    lines.push(row("remove", &format!("`understudy kept {name} remove {id}` frees its room, for good")));
+    lines.push(row(
+        "use it",
+        &format!("`understudy kept {name} export {id} DIR` copies it to DIR{node}"),
+    ));
+    lines.push(row(
+        "remove",
+        &format!("`understudy kept {name} remove {id}` frees its room, for good"),
+    ));
     finish(&lines)
 }
 
 /// The state from before a resync, of the replica `name`.
 pub fn consistent(name: &str, state: &Shown) -> String {
-    let mut lines = vec![format!("{name}  state of before the resync"), row("kept", &state.since)];
+    let mut lines = vec![
+        format!("{name}  state of before the resync"),
+        row("kept", &state.since),
+    ];
     if let Some(why) = &state.reason {
         lines.push(row("given up", why));
     } else {
-        let used = state.bytes.map(|used| format!("{} of ", bytes(used))).unwrap_or_default();
-        lines.push(row("may take", &format!("{used}{}", bytes(state.budget_bytes))));
-        lines.push(row("back", &format!("`understudy kept {name} restore`, when the resync is cut off for good")));
+        let used = state
+            .bytes
+            .map(|used| format!("{} of ", bytes(used)))
+            .unwrap_or_default();
+        lines.push(row(
+            "may take",
+            &format!("{used}{}", bytes(state.budget_bytes)),
+        ));
+        lines.push(row(
+            "back",
+            &format!("`understudy kept {name} restore`, when the resync is cut off for good"),
+        ));
     }
     finish(&lines)
 }
@@ -164,7 +261,9 @@ fn row(label: &str, value: &str) -> String {
 }
 
 fn since_words(since: &str, now: SystemTime) -> String {
-    let age = humantime::parse_rfc3339(since).ok().and_then(|since| now.duration_since(since).ok());
+    let age = humantime::parse_rfc3339(since)
+        .ok()
+        .and_then(|since| now.duration_since(since).ok());
     match age {
         Some(age) => format!("for {}", age_words(age.as_secs())),
         None => format!("since {since}"),
@@ -179,11 +278,23 @@ pub fn age_words(seconds: u64) -> String {
 
 /// How far a resync is, in a line.
 pub fn progress(resync: &Resync) -> String {
-    let phase = if resync.phase == ResyncPhase::Names { "names" } else { "content" };
+    let phase = if resync.phase == ResyncPhase::Names {
+        "names"
+    } else {
+        "content"
+    };
     let (done, total) = (resync.bytes_done, resync.bytes_total);
     let (files, all) = (resync.files_done, resync.files_total);
-    let mut line = format!("{phase}: {files} of {all} files, {} of {}", bytes(done), bytes(total));
-    let (part, whole) = if total > 0 { (done, total) } else { (files, all) };
+    let mut line = format!(
+        "{phase}: {files} of {all} files, {} of {}",
+        bytes(done),
+        bytes(total)
+    );
+    let (part, whole) = if total > 0 {
+        (done, total)
+    } else {
+        (files, all)
+    };
     if let Some(percent) = (u128::from(part.min(whole)) * 100).checked_div(whole.into()) {
         line += &format!(" ({percent} %)");
     }
@@ -233,11 +344,17 @@ mod tests {
 
     #[test]
     fn what_is_missing_or_hostile_does_not_hurt() {
-        let block = replica(&from(&json!({"name": "a\nb", "state": "WAIT", "peer": null, "resync": null})), now());
+        let block = replica(
+            &from(&json!({"name": "a\nb", "state": "WAIT", "peer": null, "resync": null})),
+            now(),
+        );
         assert!(block.starts_with("a b  WAIT  inconsistent\n"), "{block}");
         assert!(block.contains("peer       none"));
         assert!(!block.contains("resync"));
-        assert_eq!(silent("a", "it did not answer"), "a\n  problem    it did not answer\n");
+        assert_eq!(
+            silent("a", "it did not answer"),
+            "a\n  problem    it did not answer\n"
+        );
     }
 
     #[test]
@@ -255,7 +372,9 @@ mod tests {
              12 objects and 2.0 KiB compared in 1.2 s: 3 differences\n"
         );
         let status = json!({"name": "a", "state": "PRIM", "verify": ended});
-        assert!(replica(&from(&status), now()).contains("verify     done: 12 objects, 3 differences\n"));
+        assert!(
+            replica(&from(&status), now()).contains("verify     done: 12 objects, 3 differences\n")
+        );
     }
 
     #[test]

@@ -35,8 +35,15 @@ impl Replica {
                 node::module(global, word)?;
             }
             if let Some(directory) = directory {
-                let why = format!("{name} is no module of a daemon that answers here, and replicates one directory");
-                return Err(Failure::new(FailureKind::Usage, format!("cannot choose {directory}"), why, "leave out --directory"));
+                let why = format!(
+                    "{name} is no module of a daemon that answers here, and replicates one directory"
+                );
+                return Err(Failure::new(
+                    FailureKind::Usage,
+                    format!("cannot choose {directory}"),
+                    why,
+                    "leave out --directory",
+                ));
             }
             return Ok(Replica::Here(name));
         };
@@ -44,8 +51,14 @@ impl Replica {
             return Ok(Replica::Module(word.into(), directory.map(str::to_owned)));
         }
         // Whoever leads here is asked straight: with no limit of time but the caller's.
-        let leads_here = module.leader().is_some_and(|leader| leader.node == module.node);
-        Ok(if leads_here && running.contains(&module.name) { Replica::Here(word.into()) } else { Replica::Module(word.into(), None) })
+        let leads_here = module
+            .leader()
+            .is_some_and(|leader| leader.node == module.node);
+        Ok(if leads_here && running.contains(&module.name) {
+            Replica::Here(word.into())
+        } else {
+            Replica::Module(word.into(), None)
+        })
     }
 
     pub fn name(&self) -> &str {
@@ -55,12 +68,23 @@ impl Replica {
     }
 
     /// Asks its engine.
-    pub fn ask<A: DeserializeOwned>(&self, request: Request, timeout: Duration, global: &Global) -> Result<A, Failure> {
+    pub fn ask<A: DeserializeOwned>(
+        &self,
+        request: Request,
+        timeout: Duration,
+        global: &Global,
+    ) -> Result<A, Failure> {
         match self {
             Replica::Here(name) => engine::ask(&global.run, name, &request, timeout),
             Replica::Module(name, directory) => {
-                let to = ToEngine { module: name.clone(), node: None, directory: directory.clone(), request };
-                node::ask(global, &cluster::api::Request::Engine(to), timeout).map(|answer: Forwarded<A>| answer.answer)
+                let to = ToEngine {
+                    module: name.clone(),
+                    node: None,
+                    directory: directory.clone(),
+                    request,
+                };
+                node::ask(global, &cluster::api::Request::Engine(to), timeout)
+                    .map(|answer: Forwarded<A>| answer.answer)
             }
         }
     }
@@ -73,7 +97,12 @@ pub fn directory(dir: &Path) -> Result<PathBuf, Failure> {
             io::ErrorKind::NotFound => "create the directory, or name the right one",
             _ => "name a directory that this user can reach",
         };
-        Failure::new(FailureKind::Failed, format!("cannot use {}", dir.display()), error.to_string(), cure)
+        Failure::new(
+            FailureKind::Failed,
+            format!("cannot use {}", dir.display()),
+            error.to_string(),
+            cure,
+        )
     })
 }
 
@@ -102,7 +131,9 @@ pub fn running(word: &str, running: &[String]) -> String {
         return word.into();
     }
     match canonical(Path::new(word)) {
-        Ok(dir) if running.iter().any(|name| Path::new(name) == dir) => dir.to_string_lossy().into_owned(),
+        Ok(dir) if running.iter().any(|name| Path::new(name) == dir) => {
+            dir.to_string_lossy().into_owned()
+        }
         _ => word.into(),
     }
 }
@@ -122,7 +153,10 @@ mod tests {
         assert_eq!(replica(None, &dir), dir.to_string_lossy());
         assert_eq!(replica(Some("db"), &dir), "db");
         let names = vec![dir.to_string_lossy().into_owned(), "db".to_owned()];
-        assert_eq!(running(&real.join("link").to_string_lossy(), &names), names[0]);
+        assert_eq!(
+            running(&real.join("link").to_string_lossy(), &names),
+            names[0]
+        );
         assert_eq!(running("db", &names), "db");
         assert_eq!(running("unknown", &names), "unknown");
     }

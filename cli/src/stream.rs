@@ -34,7 +34,14 @@ struct State {
 
 impl Stream {
     pub const fn new(tells: bool) -> Stream {
-        Stream { state: Mutex::new(State { lost: 0, stuck: false, torn: false }), tells }
+        Stream {
+            state: Mutex::new(State {
+                lost: 0,
+                stuck: false,
+                torn: false,
+            }),
+            tells,
+        }
     }
 
     /// Writes whole lines to `out`, if there is room. `before` is called first, one caller at a time.
@@ -52,7 +59,13 @@ impl State {
             text.push(b'\n');
         }
         if self.lost > 0 && tells {
-            text.extend_from_slice(format!("({} lines are missing here: nobody read them, or there was no room)\n", self.lost).as_bytes());
+            text.extend_from_slice(
+                format!(
+                    "({} lines are missing here: nobody read them, or there was no room)\n",
+                    self.lost
+                )
+                .as_bytes(),
+            );
         }
         text.extend_from_slice(lines);
         let mut rest = &text[..];
@@ -89,7 +102,10 @@ impl State {
 
 /// Also true of what ends in an error at once.
 fn has_room(out: BorrowedFd, patience: Duration) -> bool {
-    let limit = Timespec { tv_sec: 0, tv_nsec: patience.subsec_nanos().into() };
+    let limit = Timespec {
+        tv_sec: 0,
+        tv_nsec: patience.subsec_nanos().into(),
+    };
     let mut asked = [PollFd::from_borrowed_fd(out, PollFlags::OUT)];
     // A signal cuts the wait short: then there is one line less.
     poll(&mut asked, Some(&limit)).is_ok_and(|ready| ready > 0)
@@ -108,8 +124,12 @@ const USUAL: &str = "info,fuser=error,fuser::reply=off";
 /// `UNDERSTUDY_LOG` wins over `RUST_LOG`; without either, what is [`USUAL`].
 pub fn start() {
     let wanted = std::env::var("UNDERSTUDY_LOG").or_else(|_| std::env::var("RUST_LOG"));
-    let filter = EnvFilter::try_new(wanted.as_deref().unwrap_or(USUAL)).unwrap_or_else(|_| EnvFilter::new(USUAL));
-    let log = tracing_subscriber::fmt().compact().with_env_filter(filter).with_ansi(colours(&io::stderr()));
+    let filter = EnvFilter::try_new(wanted.as_deref().unwrap_or(USUAL))
+        .unwrap_or_else(|_| EnvFilter::new(USUAL));
+    let log = tracing_subscriber::fmt()
+        .compact()
+        .with_env_filter(filter)
+        .with_ansi(colours(&io::stderr()));
     // What the library says of its own errors goes to stderr by a way that panics.
     log.log_internal_errors(false).with_writer(|| Log).init();
 }
@@ -168,7 +188,10 @@ mod tests {
     #[test]
     fn a_full_disk_and_a_closed_pipe_cost_lines() {
         let stream = Stream::new(true);
-        let full = File::options().write(true).open("/dev/full").expect("there");
+        let full = File::options()
+            .write(true)
+            .open("/dev/full")
+            .expect("there");
         write(&stream, &full, "one\n");
         write(&stream, &full, "two\n");
         let (reader, writer) = std::io::pipe().expect("a pipe");
@@ -180,7 +203,10 @@ mod tests {
         drop(writer);
         let mut said = String::new();
         reader.read_to_string(&mut said).expect("read");
-        assert_eq!(said, "(3 lines are missing here: nobody read them, or there was no room)\nfour\n");
+        assert_eq!(
+            said,
+            "(3 lines are missing here: nobody read them, or there was no room)\nfour\n"
+        );
     }
 
     /// A reader that stood still held up every thread that had something to say.
@@ -200,6 +226,9 @@ mod tests {
         drop(writer);
         let mut said = String::new();
         reader.read_to_string(&mut said).expect("read");
-        assert!(said.ends_with("\nthe last\n"), "the line that was cut off has got its end");
+        assert!(
+            said.ends_with("\nthe last\n"),
+            "the line that was cut off has got its end"
+        );
     }
 }

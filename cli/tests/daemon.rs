@@ -22,23 +22,39 @@ struct Daemon {
 type Shared = Arc<Mutex<Daemon>>;
 
 fn states(all: &[(&str, &str, &str)]) -> Vec<(String, String, String)> {
-    all.iter().map(|(state, readiness, code)| (state.to_string(), readiness.to_string(), code.to_string())).collect()
+    all.iter()
+        .map(|(state, readiness, code)| {
+            (state.to_string(), readiness.to_string(), code.to_string())
+        })
+        .collect()
 }
 
 fn daemon(before: &[(&str, &str, &str)], then: &[(&str, &str, &str)]) -> Shared {
     let answer = Ok(taken(&["a", "b"]));
-    Arc::new(Mutex::new(Daemon { states: states(before), then: states(then), answer, asked: Vec::new(), ordered: false, since: 0 }))
+    Arc::new(Mutex::new(Daemon {
+        states: states(before),
+        then: states(then),
+        answer,
+        asked: Vec::new(),
+        ordered: false,
+        since: 0,
+    }))
 }
 
 /// Nodes that took an order.
 fn taken(nodes: &[&str]) -> Value {
-    let nodes: Vec<Value> = nodes.iter().map(|node| json!({ "node": node, "follows": "it stops" })).collect();
+    let nodes: Vec<Value> = nodes
+        .iter()
+        .map(|node| json!({ "node": node, "follows": "it stops" }))
+        .collect();
     json!({ "schema": 1, "nodes": nodes, "failed": null })
 }
 
 const STOPPED: [(&str, &str, &str); 2] = [("STOP", "not_ready", "stopped"); 2];
-const IN_SYNC: [(&str, &str, &str); 2] = [("PRIM", "ready", "in_sync"), ("SECOND", "ready", "in_sync")];
-const SWAPPED: [(&str, &str, &str); 2] = [("SECOND", "ready", "in_sync"), ("PRIM", "ready", "in_sync")];
+const IN_SYNC: [(&str, &str, &str); 2] =
+    [("PRIM", "ready", "in_sync"), ("SECOND", "ready", "in_sync")];
+const SWAPPED: [(&str, &str, &str); 2] =
+    [("SECOND", "ready", "in_sync"), ("PRIM", "ready", "in_sync")];
 
 impl Daemon {
     fn status(&self) -> Value {
@@ -65,8 +81,12 @@ impl Daemon {
                 }
                 Ok(status)
             }
-            "log" => Ok(json!({ "schema": 1, "position": u64::from(self.ordered), "events": self.events(args) })),
-            "engine" => Ok(json!({ "schema": 1, "node": "b", "answer": { "schema": 1, "nodes": 2 } })),
+            "log" => Ok(
+                json!({ "schema": 1, "position": u64::from(self.ordered), "events": self.events(args) }),
+            ),
+            "engine" => {
+                Ok(json!({ "schema": 1, "node": "b", "answer": { "schema": 1, "nodes": 2 } }))
+            }
             _ => self.order(args),
         }
     }
@@ -85,7 +105,9 @@ impl Daemon {
             self.since += 1;
             self.states = self.then.clone();
         }
-        self.answer.clone().map_err(|(kind, why)| Failure::new(kind, "cannot do that", why, "see `understudy status`"))
+        self.answer.clone().map_err(|(kind, why)| {
+            Failure::new(kind, "cannot do that", why, "see `understudy status`")
+        })
     }
 }
 
@@ -94,13 +116,23 @@ fn serve(run: &Path, daemon: &Shared) -> Control {
     let answering = daemon.clone();
     let directory = cluster::daemon::socket_directory(run);
     std::fs::create_dir_all(&directory).expect("made");
-    let answer = move |asked: Value| answering.lock().expect("whole").answer(asked["verb"].as_str().expect("a verb"), &asked["args"]);
+    let answer = move |asked: Value| {
+        answering
+            .lock()
+            .expect("whole")
+            .answer(asked["verb"].as_str().expect("a verb"), &asked["args"])
+    };
     Control::start(&directory, cluster::daemon::SOCKET, answer).expect("it answers")
 }
 
 fn understudy(run: &Path, args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_understudy"));
-    command.arg("--run").arg(run).args(args).env_remove("RUST_LOG").env("UNDERSTUDY_LOG", "off");
+    command
+        .arg("--run")
+        .arg(run)
+        .args(args)
+        .env_remove("RUST_LOG")
+        .env("UNDERSTUDY_LOG", "off");
     command.output().expect("the binary runs")
 }
 
@@ -114,20 +146,41 @@ fn ends(daemon: &Shared, args: &[&str], code: i32, says: &str) -> String {
     let _control = serve(run.path(), daemon);
     let output = understudy(run.path(), args);
     let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
-    assert_eq!(output.status.code(), Some(code), "{args:?}: {stdout}{stderr}");
-    assert_eq!(stderr.lines().count(), usize::from(code != 0), "{args:?}: {stderr}");
-    assert!(format!("{stdout}{stderr}").contains(says), "{args:?}: {stdout}{stderr}");
+    assert_eq!(
+        output.status.code(),
+        Some(code),
+        "{args:?}: {stdout}{stderr}"
+    );
+    assert_eq!(
+        stderr.lines().count(),
+        usize::from(code != 0),
+        "{args:?}: {stderr}"
+    );
+    assert!(
+        format!("{stdout}{stderr}").contains(says),
+        "{args:?}: {stdout}{stderr}"
+    );
     stdout
 }
 
 fn was_asked(daemon: &Shared, verb: &str) -> Vec<Value> {
-    daemon.lock().expect("whole").asked.iter().filter(|(asked, _)| asked == verb).map(|(_, args)| args.clone()).collect()
+    daemon
+        .lock()
+        .expect("whole")
+        .asked
+        .iter()
+        .filter(|(asked, _)| asked == verb)
+        .map(|(_, args)| args.clone())
+        .collect()
 }
 
 #[test]
 fn a_start_waits_until_all_have_arrived() {
     let stdout = ends(&daemon(&STOPPED, &IN_SYNC), &["start", "db"], 0, "");
-    assert!(stdout.starts_with("db: PRIM on a, SECOND on b (") && stdout.lines().count() == 1, "{stdout}");
+    assert!(
+        stdout.starts_with("db: PRIM on a, SECOND on b (") && stdout.lines().count() == 1,
+        "{stdout}"
+    );
 }
 
 #[test]
@@ -135,89 +188,219 @@ fn steps_and_the_end_are_lines_of_json() {
     let daemon = daemon(&IN_SYNC, &SWAPPED);
     daemon.lock().expect("whole").answer = Ok(taken(&["a"]));
     let stdout = ends(&daemon, &["--json", "swap", "db"], 0, "");
-    let lines: Vec<Value> = stdout.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    let lines: Vec<Value> = stdout
+        .lines()
+        .map(|line| serde_json::from_str(line).expect("JSON"))
+        .collect();
     let last = lines.last().expect("a line");
     assert!(lines.iter().all(|line| line["schema"] == 1));
-    assert_eq!((&last["event"], &last["verb"], &last["nodes"][1]["state"]), (&json!("done"), &json!("swap"), &json!("PRIM")));
+    assert_eq!(
+        (&last["event"], &last["verb"], &last["nodes"][1]["state"]),
+        (&json!("done"), &json!("swap"), &json!("PRIM"))
+    );
 }
 
 #[test]
 fn a_refusal_is_3_with_the_reason() {
     let daemon = daemon(&IN_SYNC, &IN_SYNC);
-    daemon.lock().expect("whole").answer = Err((FailureKind::Refused, "the secondary is not ready".into()));
+    daemon.lock().expect("whole").answer =
+        Err((FailureKind::Refused, "the secondary is not ready".into()));
     ends(&daemon, &["swap", "db"], 3, "the secondary is not ready");
-    ends(&daemon, &["swap", "db", "--dry-run"], 3, "the secondary is not ready");
+    ends(
+        &daemon,
+        &["swap", "db", "--dry-run"],
+        3,
+        "the secondary is not ready",
+    );
 }
 
 #[test]
 fn what_does_not_arrive_is_4_and_what_cannot_go_on_is_3() {
-    let looking = [("WAIT", "not_ready", "looking"), ("WAIT", "not_ready", "looking")];
-    ends(&daemon(&STOPPED, &looking), &["start", "db", "--timeout", "300ms"], 4, "start db is not done yet");
-    let first = [("WAIT", "not_ready", "first_start"), ("WAIT", "not_ready", "first_start")];
-    ends(&daemon(&STOPPED, &first), &["start", "db"], 3, "cannot go on by itself: WAIT on a: because first_start");
-    let gave_up = [("STOP", "not_ready", "exhausted"), ("STOP", "not_ready", "exhausted")];
-    ends(&daemon(&STOPPED, &gave_up), &["start", "db"], 1, "STOP on a: because exhausted");
+    let looking = [
+        ("WAIT", "not_ready", "looking"),
+        ("WAIT", "not_ready", "looking"),
+    ];
+    ends(
+        &daemon(&STOPPED, &looking),
+        &["start", "db", "--timeout", "300ms"],
+        4,
+        "start db is not done yet",
+    );
+    let first = [
+        ("WAIT", "not_ready", "first_start"),
+        ("WAIT", "not_ready", "first_start"),
+    ];
+    ends(
+        &daemon(&STOPPED, &first),
+        &["start", "db"],
+        3,
+        "cannot go on by itself: WAIT on a: because first_start",
+    );
+    let gave_up = [
+        ("STOP", "not_ready", "exhausted"),
+        ("STOP", "not_ready", "exhausted"),
+    ];
+    ends(
+        &daemon(&STOPPED, &gave_up),
+        &["start", "db"],
+        1,
+        "STOP on a: because exhausted",
+    );
 }
 
 #[test]
 fn a_node_that_did_not_take_the_order_is_named() {
-    let one = daemon(&STOPPED, &[("ALONE", "ready", "alone"), ("STOP", "not_ready", "stopped")]);
-    one.lock().expect("whole").answer =
-        Ok(json!({ "nodes": [{ "node": "a" }], "failed": { "node": "b", "error": "cannot ask b: not reachable", "verb": "start" } }));
-    let stdout = ends(&one, &["start", "db"], 1, "`understudy start db --node b` when it is back");
+    let one = daemon(
+        &STOPPED,
+        &[
+            ("ALONE", "ready", "alone"),
+            ("STOP", "not_ready", "stopped"),
+        ],
+    );
+    one.lock().expect("whole").answer = Ok(
+        json!({ "nodes": [{ "node": "a" }], "failed": { "node": "b", "error": "cannot ask b: not reachable", "verb": "start" } }),
+    );
+    let stdout = ends(
+        &one,
+        &["start", "db"],
+        1,
+        "`understudy start db --node b` when it is back",
+    );
     assert!(stdout.starts_with("db: ALONE on a"), "{stdout}");
 }
 
 #[test]
 fn without_waiting_and_only_trying() {
     let daemon = daemon(&IN_SYNC, &IN_SYNC);
-    ends(&daemon, &["stop", "db", "--no-wait"], 0, "db: stop ordered on a, b");
+    ends(
+        &daemon,
+        &["stop", "db", "--no-wait"],
+        0,
+        "db: stop ordered on a, b",
+    );
     daemon.lock().expect("whole").answer = Ok(taken(&["a"]));
-    ends(&daemon, &["stop", "db", "--dry-run"], 0, "db on a: would follow: it stops");
-    ends(&daemon, &["checks", "off", "db", "--dry-run"], 0, "db on b: would follow: checks are off");
-    assert!(was_asked(&daemon, "checks").is_empty(), "a switch that cannot be tried is not touched");
-    assert_eq!(was_asked(&daemon, "stop").last().expect("asked")["dry_run"], true);
+    ends(
+        &daemon,
+        &["stop", "db", "--dry-run"],
+        0,
+        "db on a: would follow: it stops",
+    );
+    ends(
+        &daemon,
+        &["checks", "off", "db", "--dry-run"],
+        0,
+        "db on b: would follow: checks are off",
+    );
+    assert!(
+        was_asked(&daemon, "checks").is_empty(),
+        "a switch that cannot be tried is not touched"
+    );
+    assert_eq!(
+        was_asked(&daemon, "stop").last().expect("asked")["dry_run"],
+        true
+    );
 }
 
 #[test]
 fn a_promotion_says_what_is_lost() {
-    let serves = [("ALONE", "ready", "alone"), ("STOP", "not_ready", "stopped")];
-    let daemon = daemon(&[("WAIT", "not_ready", "outdated"), ("STOP", "not_ready", "stopped")], &serves);
+    let serves = [
+        ("ALONE", "ready", "alone"),
+        ("STOP", "not_ready", "stopped"),
+    ];
+    let daemon = daemon(
+        &[
+            ("WAIT", "not_ready", "outdated"),
+            ("STOP", "not_ready", "stopped"),
+        ],
+        &serves,
+    );
     daemon.lock().expect("whole").answer = Ok(taken(&["a"]));
     let stdout = ends(&daemon, &["promote", "db", "--accept", "outdated"], 0, "");
-    assert!(stdout.starts_with("accepted as lost: everything that b wrote"), "{stdout}");
+    assert!(
+        stdout.starts_with("accepted as lost: everything that b wrote"),
+        "{stdout}"
+    );
     assert_eq!(was_asked(&daemon, "promote")[0]["accept"], "outdated");
 }
 
 #[test]
 fn switches_are_kept_at_once() {
     let daemon = daemon(&IN_SYNC, &IN_SYNC);
-    ends(&daemon, &["failover", "off", "db"], 0, "db on a, b: automatic failover is off");
+    ends(
+        &daemon,
+        &["failover", "off", "db"],
+        0,
+        "db on a, b: automatic failover is off",
+    );
     assert_eq!(was_asked(&daemon, "failover")[0]["on"], false);
-    ends(&daemon, &["drain", "db"], 2, "only servers of farms are drained");
+    ends(
+        &daemon,
+        &["drain", "db"],
+        2,
+        "only servers of farms are drained",
+    );
     ends(&daemon, &["reset", "db"], 0, "forgotten");
 }
 
 #[test]
 fn status_is_the_daemon_s() {
     let healthy = daemon(&IN_SYNC, &IN_SYNC);
-    let told: ClusterStatus = serde_json::from_str(&ends(&healthy, &["status", "--json"], 0, "")).expect("JSON");
-    assert_eq!(told, serde_json::from_value(healthy.lock().expect("whole").status()).expect("a status"));
-    ends(&healthy, &["status", "db"], 0, "db runs on a. b has a full copy and takes over if a fails.");
+    let told: ClusterStatus =
+        serde_json::from_str(&ends(&healthy, &["status", "--json"], 0, "")).expect("JSON");
+    assert_eq!(
+        told,
+        serde_json::from_value(healthy.lock().expect("whole").status()).expect("a status")
+    );
+    ends(
+        &healthy,
+        &["status", "db"],
+        0,
+        "db runs on a. b has a full copy and takes over if a fails.",
+    );
     ends(&healthy, &["status", "nothing"], 2, "name one of: db");
-    ends(&healthy, &["status", "--check"], 0, "UNDERSTUDY OK - db: PRIM on a, SECOND on b |");
-    ends(&daemon(&STOPPED, &STOPPED), &["status", "--check"], 1, "UNDERSTUDY WARNING");
+    ends(
+        &healthy,
+        &["status", "--check"],
+        0,
+        "UNDERSTUDY OK - db: PRIM on a, SECOND on b |",
+    );
+    ends(
+        &daemon(&STOPPED, &STOPPED),
+        &["status", "--check"],
+        1,
+        "UNDERSTUDY WARNING",
+    );
     let waits = [("WAIT", "not_ready", "outdated"); 2];
-    ends(&daemon(&waits, &waits), &["status", "--check", "db"], 2, "UNDERSTUDY CRITICAL - db is down: nobody serves it.");
+    ends(
+        &daemon(&waits, &waits),
+        &["status", "--check", "db"],
+        2,
+        "UNDERSTUDY CRITICAL - db is down: nobody serves it.",
+    );
 }
 
 #[test]
 fn a_wait_is_for_this_node_unless_another_is_named() {
     let daemon = daemon(&IN_SYNC, &IN_SYNC);
     ends(&daemon, &["wait", "db", "--state", "PRIM"], 0, "");
-    ends(&daemon, &["wait", "db", "--state", "SECOND", "--node", "b"], 0, "");
-    ends(&daemon, &["wait", "db", "--state", "SECOND", "--timeout", "300ms"], 4, "db is not SECOND on a");
-    ends(&daemon, &["wait", "db", "--state", "PRIM", "--node", "z"], 2, "name one of a, b");
+    ends(
+        &daemon,
+        &["wait", "db", "--state", "SECOND", "--node", "b"],
+        0,
+        "",
+    );
+    ends(
+        &daemon,
+        &["wait", "db", "--state", "SECOND", "--timeout", "300ms"],
+        4,
+        "db is not SECOND on a",
+    );
+    ends(
+        &daemon,
+        &["wait", "db", "--state", "PRIM", "--node", "z"],
+        2,
+        "name one of a, b",
+    );
 }
 
 #[test]
@@ -231,16 +414,32 @@ fn an_engine_is_asked_where_the_module_leads() {
 #[test]
 fn without_a_daemon_it_is_6_and_says_how_to_start_one() {
     let run = tempfile::tempdir().expect("a directory");
-    for args in
-        [&["start", "db"][..], &["swap", "db"], &["log", "db", "--follow"], &["wait", "db", "--state", "UP"], &["reload"], &["shutdown"]]
-    {
+    for args in [
+        &["start", "db"][..],
+        &["swap", "db"],
+        &["log", "db", "--follow"],
+        &["wait", "db", "--state", "UP"],
+        &["reload"],
+        &["shutdown"],
+    ] {
         let output = understudy(run.path(), args);
         let stderr = text(&output.stderr);
         assert_eq!(output.status.code(), Some(6), "{args:?}: {stderr}");
-        assert!(stderr.starts_with("understudy: cannot reach the daemon of this node: none runs here; start it"), "{stderr}");
+        assert!(
+            stderr.starts_with(
+                "understudy: cannot reach the daemon of this node: none runs here; start it"
+            ),
+            "{stderr}"
+        );
     }
     let output = understudy(run.path(), &["status", "--check"]);
-    assert_eq!((output.status.code(), text(&output.stdout).starts_with("UNDERSTUDY UNKNOWN - ")), (Some(3), true));
+    assert_eq!(
+        (
+            output.status.code(),
+            text(&output.stdout).starts_with("UNDERSTUDY UNKNOWN - ")
+        ),
+        (Some(3), true)
+    );
 }
 
 #[test]
@@ -250,22 +449,59 @@ fn a_configuration_is_begun_and_a_module_made() {
     let words = config.to_str().expect("plain").to_owned();
     let understudy = |args: &[&str]| {
         let output = understudy(dir.path(), &[&["--config", &words], args].concat());
-        (output.status.code(), text(&output.stdout), text(&output.stderr))
+        (
+            output.status.code(),
+            text(&output.stdout),
+            text(&output.stderr),
+        )
     };
-    let init = ["init", "--name", "shop", "--node", "node1=203.0.113.1", "--node", "node2=203.0.113.2"];
-    assert_eq!(understudy(&["init", "--name", "a b", "--node", "x=10.0.0.1"]).0, Some(2));
+    let init = [
+        "init",
+        "--name",
+        "shop",
+        "--node",
+        "node1=203.0.113.1",
+        "--node",
+        "node2=203.0.113.2",
+    ];
+    assert_eq!(
+        understudy(&["init", "--name", "a b", "--node", "x=10.0.0.1"]).0,
+        Some(2)
+    );
     assert!(!config.join("cluster.toml").exists());
     let made = understudy(&init);
     assert_eq!(made.0, Some(0), "{made:?}");
     assert!(config.join("cluster.key").exists());
     let again = understudy(&init);
-    assert!(again.0 == Some(1) && again.2.contains("it is there already"), "{again:?}");
-    let create = ["module", "create", "db", "--from", "mirror", "--set", "directory=/srv/db"];
+    assert!(
+        again.0 == Some(1) && again.2.contains("it is there already"),
+        "{again:?}"
+    );
+    let create = [
+        "module",
+        "create",
+        "db",
+        "--from",
+        "mirror",
+        "--set",
+        "directory=/srv/db",
+    ];
     let made = understudy(&[&create[..], &["--dry-run"]].concat());
-    assert!(made.0 == Some(0) && made.1.contains("==> module.toml <==") && !config.join("modules").exists(), "{made:?}");
+    assert!(
+        made.0 == Some(0)
+            && made.1.contains("==> module.toml <==")
+            && !config.join("modules").exists(),
+        "{made:?}"
+    );
     let missing = understudy(&create[..5]);
-    assert!(missing.0 == Some(2) && missing.2.contains("directory"), "{missing:?}");
-    assert_eq!(understudy(&["module", "create", "db", "--from", "nothing"]).0, Some(2));
+    assert!(
+        missing.0 == Some(2) && missing.2.contains("directory"),
+        "{missing:?}"
+    );
+    assert_eq!(
+        understudy(&["module", "create", "db", "--from", "nothing"]).0,
+        Some(2)
+    );
     let checked = understudy(&["config", "check"]);
     assert_eq!(checked.0, Some(0), "{checked:?}");
     assert_eq!(understudy(&["module", "templates", "mirror"]).0, Some(0));
@@ -276,14 +512,30 @@ fn a_support_file_is_made_without_a_daemon_and_holds_no_secrets() {
     let dir = tempfile::tempdir().expect("a directory");
     let config = dir.path().join("config");
     std::fs::create_dir_all(config.join("modules/db")).expect("made");
-    std::fs::write(config.join("modules/db/module.toml"), "[variables]\nPASS = \"hunter2\"\n").expect("written");
+    std::fs::write(
+        config.join("modules/db/module.toml"),
+        "[variables]\nPASS = \"hunter2\"\n",
+    )
+    .expect("written");
     std::fs::write(config.join("cluster.key"), "secret").expect("written");
     let file = dir.path().join("support.json");
-    let words = [config.to_str(), dir.path().to_str(), file.to_str()].map(|path| path.expect("plain"));
-    let args = ["--config", words[0], "--state", words[1], "support", words[2]];
+    let words =
+        [config.to_str(), dir.path().to_str(), file.to_str()].map(|path| path.expect("plain"));
+    let args = [
+        "--config", words[0], "--state", words[1], "support", words[2],
+    ];
     let output = understudy(dir.path(), &args);
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
     let bundle = std::fs::read_to_string(&file).expect("made");
-    assert!(bundle.contains("modules/db/module.toml") && !bundle.contains("hunter2") && !bundle.contains("secret"), "{bundle}");
-    assert_eq!(understudy(dir.path(), &args).status.code(), Some(1), "never over another file");
+    assert!(
+        bundle.contains("modules/db/module.toml")
+            && !bundle.contains("hunter2")
+            && !bundle.contains("secret"),
+        "{bundle}"
+    );
+    assert_eq!(
+        understudy(dir.path(), &args).status.code(),
+        Some(1),
+        "never over another file"
+    );
 }

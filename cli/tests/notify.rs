@@ -1,6 +1,9 @@
 //! `understudy notify test` against a web server and a mail server that speak TLS, with a certificate that this machine trusts.
 
-#![expect(clippy::unwrap_used, reason = "a test: clippy knows only functions marked as tests")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "a test: clippy knows only functions marked as tests"
+)]
 
 use rustls::pki_types::PrivateKeyDer;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
@@ -20,7 +23,10 @@ fn serve(config: &Arc<ServerConfig>, talk: fn(Client) -> String) -> (u16, JoinHa
     let port = listener.local_addr().unwrap().port();
     let served = move || {
         let (stream, _) = listener.accept().unwrap();
-        talk(BufReader::new(StreamOwned::new(ServerConnection::new(config).unwrap(), stream)))
+        talk(BufReader::new(StreamOwned::new(
+            ServerConnection::new(config).unwrap(),
+            stream,
+        )))
     };
     (port, spawn(served))
 }
@@ -42,7 +48,10 @@ fn web(mut client: Client) -> String {
     }
     let mut body = vec![0; length];
     client.read_exact(&mut body).unwrap();
-    client.get_mut().write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n").unwrap();
+    client
+        .get_mut()
+        .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
+        .unwrap();
     head + &String::from_utf8(body).unwrap()
 }
 
@@ -61,13 +70,21 @@ fn mail(mut client: Client) -> String {
             _ => "250 fine",
         };
         content = answer.starts_with("354");
-        client.get_mut().write_all(format!("{answer}\r\n").as_bytes()).unwrap();
+        client
+            .get_mut()
+            .write_all(format!("{answer}\r\n").as_bytes())
+            .unwrap();
     }
 }
 
 fn understudy(home: &Path, words: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_understudy"));
-    command.arg("--config").arg(home).args(words).env("SSL_CERT_FILE", home.join("trusted.pem")).env("UNDERSTUDY_LOG", "off");
+    command
+        .arg("--config")
+        .arg(home)
+        .args(words)
+        .env("SSL_CERT_FILE", home.join("trusted.pem"))
+        .env("UNDERSTUDY_LOG", "off");
     command.output().expect("the binary runs")
 }
 
@@ -78,13 +95,42 @@ fn a_webhook_and_a_mail_server_are_told_by_tls() {
     let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
     fs::write(home.join("trusted.pem"), made.cert.pem()).unwrap();
     let key = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
-    let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
-    let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
-    let config = Arc::new(config.with_single_cert(vec![made.cert.der().clone()], key).unwrap());
+    let config = ServerConfig::builder_with_provider(Arc::new(
+        rustls::crypto::aws_lc_rs::default_provider(),
+    ));
+    let config = config
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth();
+    let config = Arc::new(
+        config
+            .with_single_cert(vec![made.cert.der().clone()], key)
+            .unwrap(),
+    );
 
-    assert!(understudy(home, &["init", "--name", "shop", "--node", "a=192.0.2.1", "--node", "b=192.0.2.2"]).status.success());
+    assert!(
+        understudy(
+            home,
+            &[
+                "init",
+                "--name",
+                "shop",
+                "--node",
+                "a=192.0.2.1",
+                "--node",
+                "b=192.0.2.2"
+            ]
+        )
+        .status
+        .success()
+    );
     let refused = understudy(home, &["notify", "test"]);
-    assert_eq!(refused.status.code(), Some(2), "nobody is told: {}", String::from_utf8_lossy(&refused.stderr));
+    assert_eq!(
+        refused.status.code(),
+        Some(2),
+        "nobody is told: {}",
+        String::from_utf8_lossy(&refused.stderr)
+    );
 
     let ((web_port, asked), (mail_port, mailed)) = (serve(&config, web), serve(&config, mail));
     let file = home.join("cluster.toml");
@@ -94,11 +140,21 @@ fn a_webhook_and_a_mail_server_are_told_by_tls() {
     );
     fs::write(&file, fs::read_to_string(&file).unwrap() + &notify).unwrap();
     let told = understudy(home, &["notify", "test"]);
-    assert!(told.status.success(), "{}{}", String::from_utf8_lossy(&told.stdout), String::from_utf8_lossy(&told.stderr));
-    let (asked, mailed) = (asked.join().unwrap(), mailed.join().unwrap());
-    assert!(asked.starts_with("POST /hook") && asked.contains("{\"text\": \"This is a test"), "{asked}");
     assert!(
-        mailed.contains("AUTH PLAIN") && mailed.contains("RCPT TO:<ops@example.org>") && mailed.contains("Subject: [shop]"),
+        told.status.success(),
+        "{}{}",
+        String::from_utf8_lossy(&told.stdout),
+        String::from_utf8_lossy(&told.stderr)
+    );
+    let (asked, mailed) = (asked.join().unwrap(), mailed.join().unwrap());
+    assert!(
+        asked.starts_with("POST /hook") && asked.contains("{\"text\": \"This is a test"),
+        "{asked}"
+    );
+    assert!(
+        mailed.contains("AUTH PLAIN")
+            && mailed.contains("RCPT TO:<ops@example.org>")
+            && mailed.contains("Subject: [shop]"),
         "{mailed}"
     );
 

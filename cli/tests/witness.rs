@@ -6,14 +6,23 @@ use std::process::{Child, Command, Stdio};
 
 fn witness(home: &Path, extra: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_understudy"));
-    command.args(["witness", "--listen", "127.0.0.1:0", "--keys"]).arg(home.join("keys"));
-    command.arg("--state").arg(home.join("state")).args(extra).stderr(Stdio::piped()).stdout(Stdio::piped());
+    command
+        .args(["witness", "--listen", "127.0.0.1:0", "--keys"])
+        .arg(home.join("keys"));
+    command
+        .arg("--state")
+        .arg(home.join("state"))
+        .args(extra)
+        .stderr(Stdio::piped())
+        .stdout(Stdio::piped());
     command
 }
 
 fn first_line(child: &mut Child) -> String {
     let mut line = String::new();
-    BufReader::new(child.stdout.as_mut().expect("a pipe")).read_line(&mut line).expect("a line");
+    BufReader::new(child.stdout.as_mut().expect("a pipe"))
+        .read_line(&mut line)
+        .expect("a line");
     line
 }
 
@@ -22,7 +31,11 @@ fn it_is_ready_ends_on_sigterm_and_keeps_a_record_for_each_key_file() {
     let home = tempfile::tempdir().expect("a directory");
     std::fs::create_dir(home.path().join("keys")).expect("made");
     let key = home.path().join("keys/demo");
-    let made = Command::new(env!("CARGO_BIN_EXE_understudy")).arg("keygen").arg(&key).output().expect("runs");
+    let made = Command::new(env!("CARGO_BIN_EXE_understudy"))
+        .arg("keygen")
+        .arg(&key)
+        .output()
+        .expect("runs");
     assert!(made.status.success());
     for (extra, ready) in [(&[][..], "ready\n"), (&["--json"], "{")] {
         let mut child = witness(home.path(), extra).spawn().expect("runs");
@@ -33,8 +46,20 @@ fn it_is_ready_ends_on_sigterm_and_keeps_a_record_for_each_key_file() {
         assert_eq!(child.wait().expect("ends").code(), Some(0));
     }
     let records = std::fs::read_dir(home.path().join("state/witness")).expect("there");
-    let names: Vec<String> = records.map(|entry| entry.expect("there").file_name().to_string_lossy().into_owned()).collect();
-    assert_eq!(names.iter().filter(|name| name.ends_with(".json")).count(), 1, "{names:?}");
+    let names: Vec<String> = records
+        .map(|entry| {
+            entry
+                .expect("there")
+                .file_name()
+                .to_string_lossy()
+                .into_owned()
+        })
+        .collect();
+    assert_eq!(
+        names.iter().filter(|name| name.ends_with(".json")).count(),
+        1,
+        "{names:?}"
+    );
 }
 
 #[test]

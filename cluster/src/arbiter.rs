@@ -2,7 +2,9 @@
 //! carries questions over every network and waits.
 
 use crate::net::{Client, Identity, Keys, Message, Serials};
-use crate::quorum::{AskEvent, AskSend, Granter, LeadDecision as Answered, LeadRequest, PeerQuestion, QuorumKind};
+use crate::quorum::{
+    AskEvent, AskSend, Granter, LeadDecision as Answered, LeadRequest, PeerQuestion, QuorumKind,
+};
 use crate::replica::{Candidate, Generation};
 use crate::witness::{EtcdSettings, WitnessClient};
 use crate::{NodeId, config, heartbeat::Profile};
@@ -45,14 +47,23 @@ pub enum QuorumClient {
 
 impl QuorumClient {
     /// As configured for `cluster`; reads the witness' key file. `state` is the node's state directory.
-    pub fn of(configured: &config::Quorum, cluster: &str, state: &Path) -> Result<QuorumClient, KeyError> {
+    pub fn of(
+        configured: &config::Quorum,
+        cluster: &str,
+        state: &Path,
+    ) -> Result<QuorumClient, KeyError> {
         Ok(match configured {
             config::Quorum::Nobody => QuorumClient::None,
-            config::Quorum::Tiebreaker { address } => QuorumClient::Tiebreaker { address: *address },
-            config::Quorum::Witness { address, key_file } => {
-                QuorumClient::Witness { address: *address, keys: KeyRing::load(key_file)?.into() }
+            config::Quorum::Tiebreaker { address } => {
+                QuorumClient::Tiebreaker { address: *address }
             }
-            config::Quorum::Etcd(etcd) => QuorumClient::Etcd(EtcdSettings::new(etcd.clone(), cluster, state)),
+            config::Quorum::Witness { address, key_file } => QuorumClient::Witness {
+                address: *address,
+                keys: KeyRing::load(key_file)?.into(),
+            },
+            config::Quorum::Etcd(etcd) => {
+                QuorumClient::Etcd(EtcdSettings::new(etcd.clone(), cluster, state))
+            }
         })
     }
 
@@ -132,8 +143,12 @@ impl Decider {
     pub fn of(quorum: &QuorumClient) -> Decider {
         match quorum {
             QuorumClient::None => Decider::Nobody,
-            QuorumClient::Witness { address, keys } => Decider::Witness(Arc::new(WitnessClient::new(*address, keys.clone()))),
-            QuorumClient::Etcd(settings) => Decider::Witness(Arc::new(WitnessClient::etcd(settings.clone()))),
+            QuorumClient::Witness { address, keys } => {
+                Decider::Witness(Arc::new(WitnessClient::new(*address, keys.clone())))
+            }
+            QuorumClient::Etcd(settings) => {
+                Decider::Witness(Arc::new(WitnessClient::etcd(settings.clone())))
+            }
             QuorumClient::Tiebreaker { address } => Decider::Tiebreaker(*address),
         }
     }
@@ -150,11 +165,34 @@ impl Decider {
 impl ClusterArbiter {
     /// Nothing is connected before the first question.
     pub fn new(settings: Settings) -> ClusterArbiter {
-        let Settings { me, peer, peer_addresses, keys, serials, module, quorum, profile } = settings;
-        let client = |address| Arc::new(Client::among(me.clone(), Some(peer), vec![address], keys.clone(), serials.clone()));
+        let Settings {
+            me,
+            peer,
+            peer_addresses,
+            keys,
+            serials,
+            module,
+            quorum,
+            profile,
+        } = settings;
+        let client = |address| {
+            Arc::new(Client::among(
+                me.clone(),
+                Some(peer),
+                vec![address],
+                keys.clone(),
+                serials.clone(),
+            ))
+        };
         let kind = quorum.kind();
         let quorum = Decider::of(&quorum);
-        ClusterArbiter { module, profile, kind, peers: peer_addresses.into_iter().map(client).collect(), quorum }
+        ClusterArbiter {
+            module,
+            profile,
+            kind,
+            peers: peer_addresses.into_iter().map(client).collect(),
+            quorum,
+        }
     }
 
     /// The way to the witness, for what is asked of it while all is well.
@@ -199,7 +237,13 @@ impl ClusterArbiter {
             if now >= self.profile.hold {
                 return Outcome::HeldTooLong;
             }
-            event = hear.recv_timeout(tick).unwrap_or_else(|_| if lives() { AskEvent::Lives } else { AskEvent::Tick });
+            event = hear.recv_timeout(tick).unwrap_or_else(|_| {
+                if lives() {
+                    AskEvent::Lives
+                } else {
+                    AskEvent::Tick
+                }
+            });
         }
     }
 }
@@ -208,7 +252,9 @@ impl From<Answered> for Outcome {
     fn from(answered: Answered) -> Outcome {
         match answered {
             Answered::Granted { by, superseded } => Outcome::Granted { by, superseded },
-            Answered::Refused { reason } => Outcome::Refused { reason: reason.into() },
+            Answered::Refused { reason } => Outcome::Refused {
+                reason: reason.into(),
+            },
         }
     }
 }
@@ -226,7 +272,13 @@ struct Round<'a> {
 impl<'a> Round<'a> {
     fn new(arbiter: &'a ClusterArbiter, set: Uuid, tell: Sender<AskEvent>) -> Round<'a> {
         let busy = (0..=arbiter.peers.len()).map(|_| Arc::default()).collect();
-        Round { arbiter, set, tell, busy, timeout: CALL.max(arbiter.profile.resend * 4) }
+        Round {
+            arbiter,
+            set,
+            tell,
+            busy,
+            timeout: CALL.max(arbiter.profile.resend * 4),
+        }
     }
 
     fn send(&self, send: AskSend) {
@@ -234,7 +286,10 @@ impl<'a> Round<'a> {
         let quorum = self.arbiter.peers.len();
         match (send, &self.arbiter.quorum) {
             (AskSend::Peer(question), _) => {
-                let message = Arc::new(Message::Ask { module: self.arbiter.module.clone(), question });
+                let message = Arc::new(Message::Ask {
+                    module: self.arbiter.module.clone(),
+                    question,
+                });
                 for (network, peer) in self.arbiter.peers.iter().enumerate() {
                     let (peer, message) = (peer.clone(), message.clone());
                     self.launch(network, move || ask_peer(&peer, &message, timeout));

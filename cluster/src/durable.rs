@@ -9,9 +9,17 @@ use std::path::{Path, PathBuf};
 
 /// Replaces the file at `path`, mode 0600; on stable storage when this returns. After an error the file is the old one or the new one.
 pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let folder = path
+        .parent()
+        .filter(|folder| !folder.as_os_str().is_empty())
+        .unwrap_or(Path::new("."));
     let fresh = fresh_name(path);
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&fresh)?;
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&fresh)?;
     file.write_all(content)?;
     file.sync_all()?;
     std::fs::rename(&fresh, path)?;
@@ -23,7 +31,12 @@ pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
 pub fn renew(path: &Path, content: &[u8]) -> io::Result<()> {
     let spare = fresh_name(path);
     let write = || {
-        let mut file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&spare)?;
+        let mut file = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(&spare)?;
         file.write_all(content)?;
         file.set_len(content.len() as u64)?;
         file.sync_all()
@@ -59,7 +72,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("record");
         let inodes = || {
-            let mut all: Vec<u64> = fs::read_dir(folder.path()).unwrap().map(|entry| entry.unwrap().metadata().unwrap().ino()).collect();
+            let mut all: Vec<u64> = fs::read_dir(folder.path())
+                .unwrap()
+                .map(|entry| entry.unwrap().metadata().unwrap().ino())
+                .collect();
             all.sort_unstable();
             all
         };

@@ -20,7 +20,9 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// What a user may do; each may do what those before it may.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
     /// Sees everything that is shown.
@@ -96,7 +98,8 @@ impl Users {
     /// What the disk says.
     pub fn store(&self, config: &Path) -> io::Result<()> {
         let users = toml::to_string(self).map_err(io::Error::other)?;
-        let text = format!("# Users of the console, made there. Passwords are argon2 hashes.\n{users}");
+        let text =
+            format!("# Users of the console, made there. Passwords are argon2 hashes.\n{users}");
         durable::replace(&config.join(USERS_FILE), text.as_bytes())
     }
 
@@ -108,35 +111,56 @@ impl Users {
     ///
     /// # Errors
     /// In words, with what would do.
-    pub fn set(&mut self, name: &str, role: Option<Role>, password: Option<&str>) -> Result<(), String> {
+    pub fn set(
+        &mut self,
+        name: &str,
+        role: Option<Role>,
+        password: Option<&str>,
+    ) -> Result<(), String> {
         if !is_name(name) || name == ROOT {
-            return Err(format!("`{name}` cannot be a user's name: use letters, digits, `.`, `_` and `-`"));
+            return Err(format!(
+                "`{name}` cannot be a user's name: use letters, digits, `.`, `_` and `-`"
+            ));
         }
         let password = match (password, self.find(name)) {
             (Some(text), _) if text.chars().count() < PASSWORD_LEAST => {
-                return Err(format!("the password is too short: it takes {} characters", PASSWORD_LEAST));
+                return Err(format!(
+                    "the password is too short: it takes {} characters",
+                    PASSWORD_LEAST
+                ));
             }
             (Some(text), _) => hash(text)?,
             (None, Some(user)) => user.password.clone(),
             (None, None) => return Err("a new user needs a password".into()),
         };
-        let role = role.or_else(|| Some(self.find(name)?.role)).unwrap_or(Role::Viewer);
+        let role = role
+            .or_else(|| Some(self.find(name)?.role))
+            .unwrap_or(Role::Viewer);
         if self.user.len() >= USERS && self.find(name).is_none() {
             return Err(format!("there are {} users already", USERS));
         }
         self.user.retain(|user| user.name != name);
-        self.user.push(User { name: name.to_owned(), role, password });
+        self.user.push(User {
+            name: name.to_owned(),
+            role,
+            password,
+        });
         self.user.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(())
     }
 }
 
 fn hash(password: &str) -> Result<String, String> {
-    Argon2::default().hash_password(password.as_bytes()).map(|hash| hash.to_string()).map_err(|why| why.to_string())
+    Argon2::default()
+        .hash_password(password.as_bytes())
+        .map(|hash| hash.to_string())
+        .map_err(|why| why.to_string())
 }
 
 fn unix(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+    time.duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
 }
 
 /// What a daemon has of its console, for who wants to go in.
@@ -166,7 +190,9 @@ impl Door {
         self.untold.store(true, SeqCst);
         match Users::load(config) {
             Ok(users) => *self.users.write() = users,
-            Err(why) => tracing::error!(%why, file = USERS_FILE, "the console's users stay as they were"),
+            Err(why) => {
+                tracing::error!(%why, file = USERS_FILE, "the console's users stay as they were")
+            }
         }
     }
 
@@ -174,7 +200,11 @@ impl Door {
     ///
     /// # Errors
     /// In words.
-    pub fn change(&self, config: &Path, change: impl FnOnce(&mut Users) -> Result<(), String>) -> Result<Users, String> {
+    pub fn change(
+        &self,
+        config: &Path,
+        change: impl FnOnce(&mut Users) -> Result<(), String>,
+    ) -> Result<Users, String> {
         let mut users = self.users.write();
         let mut next = users.clone();
         change(&mut next)?;
@@ -214,7 +244,8 @@ pub struct Login {
 impl Login {
     /// A word that lets one browser in as admin.
     pub fn link(&self, now: Moment) -> String {
-        let word = uuid::Uuid::new_v4().simple().to_string() + &uuid::Uuid::new_v4().simple().to_string();
+        let word =
+            uuid::Uuid::new_v4().simple().to_string() + &uuid::Uuid::new_v4().simple().to_string();
         let mut links = self.links.lock();
         links.retain(|(_, until)| *until > now);
         if links.len() >= LINKS {
@@ -227,9 +258,14 @@ impl Login {
     /// Takes a link's word, once.
     pub fn by_link(&self, word: &str, now: Moment) -> Option<Who> {
         let (digest, mut links) = (blake3::hash(word.as_bytes()), self.links.lock());
-        let place = links.iter().position(|(known, until)| *known == digest && *until > now)?;
+        let place = links
+            .iter()
+            .position(|(known, until)| *known == digest && *until > now)?;
         links.remove(place);
-        Some(Who { name: ROOT.to_owned(), role: Role::Admin })
+        Some(Who {
+            name: ROOT.to_owned(),
+            role: Role::Admin,
+        })
     }
 
     /// By name and password. It takes as long for a name that nobody has. Computes for tens of milliseconds.
@@ -238,14 +274,21 @@ impl Login {
         const NOBODY: &str = "$argon2id$v=19$m=19456,t=2,p=1$c29tZXNhbHRzb21lc2FsdA$GIMCZ6JPnYUgIWyFJoMfRPTgGHQgW1dDRvjpRLoXVZ4";
         let user = users.find(name);
         let hash = PasswordHash::new(user.map_or(NOBODY, |user| &user.password)).ok()?;
-        let fits = Argon2::default().verify_password(password.as_bytes(), &hash).is_ok();
-        user.filter(|_| fits).map(|user| Who { name: user.name.clone(), role: user.role })
+        let fits = Argon2::default()
+            .verify_password(password.as_bytes(), &hash)
+            .is_ok();
+        user.filter(|_| fits).map(|user| Who {
+            name: user.name.clone(),
+            role: user.role,
+        })
     }
 
     /// How long this address has to wait before its next word is looked at.
     pub fn wait(&self, from: IpAddr, now: Moment) -> Duration {
         let wrong = self.wrong.lock();
-        let Some((count, last)) = wrong.get(&network(from)) else { return Duration::ZERO };
+        let Some((count, last)) = wrong.get(&network(from)) else {
+            return Duration::ZERO;
+        };
         let pause = match count.checked_sub(TRIES) {
             Some(more) => Duration::from_secs(1 << more.min(5)),
             None => Duration::ZERO,
@@ -258,7 +301,10 @@ impl Login {
         let (from, mut wrong) = (network(from), self.wrong.lock());
         wrong.retain(|_, (_, last)| *last + FORGOTTEN > now);
         if wrong.len() >= STRANGERS && !wrong.contains_key(&from) {
-            let oldest = wrong.iter().min_by_key(|(_, (_, last))| *last).map(|(address, _)| *address);
+            let oldest = wrong
+                .iter()
+                .min_by_key(|(_, (_, last))| *last)
+                .map(|(address, _)| *address);
             oldest.and_then(|oldest| wrong.remove(&oldest));
         }
         let entry = wrong.entry(from).or_insert((0, now));
@@ -272,10 +318,24 @@ const LINK_SESSION: Duration = Duration::from_secs(3600);
 
 /// The text of a session that begins now.
 pub fn session(keys: &Keys, users: &Users, who: &Who, now: SystemTime) -> String {
-    let until = now + if who.name == ROOT { LINK_SESSION } else { SESSION };
+    let until = now
+        + if who.name == ROOT {
+            LINK_SESSION
+        } else {
+            SESSION
+        };
     let role = serde_json::json!(who.role);
-    let text = format!("{}:{}:{}", who.name, role.as_str().unwrap_or_default(), unix(until));
-    let seal = seal(&keys.ring().first().derive(SEAL), &text, users.find(&who.name));
+    let text = format!(
+        "{}:{}:{}",
+        who.name,
+        role.as_str().unwrap_or_default(),
+        unix(until)
+    );
+    let seal = seal(
+        &keys.ring().first().derive(SEAL),
+        &text,
+        users.find(&who.name),
+    );
     format!("{text}:{}", seal.to_hex())
 }
 
@@ -289,16 +349,26 @@ pub fn who(keys: &Keys, users: &Users, session: &str, now: SystemTime) -> Option
     let (text, given) = session.rsplit_once(':')?;
     let given = blake3::Hash::from_hex(given).ok()?;
     let mut parts = text.split(':');
-    let (name, role, until) = (parts.next()?, parts.next()?, parts.next()?.parse::<u64>().ok()?);
+    let (name, role, until) = (
+        parts.next()?,
+        parts.next()?,
+        parts.next()?.parse::<u64>().ok()?,
+    );
     let user = users.find(name);
     let known = name == ROOT || user.is_some();
     // Keys are rotated while people are logged in.
-    let fits = keys.ring().iter().any(|key| seal(&key.derive(SEAL), text, user) == given);
+    let fits = keys
+        .ring()
+        .iter()
+        .any(|key| seal(&key.derive(SEAL), text, user) == given);
     if !known || !fits || until <= unix(now) {
         return None;
     }
     let role = serde_json::from_value(role.into()).ok()?;
-    Some(Who { name: name.to_owned(), role: user.map_or(role, |user| user.role) })
+    Some(Who {
+        name: name.to_owned(),
+        role: user.map_or(role, |user| user.role),
+    })
 }
 
 #[cfg(test)]
@@ -313,15 +383,27 @@ mod tests {
 
     fn users() -> Users {
         let mut users = Users::default();
-        users.set("anna", Some(Role::Operator), Some("correct horse")).unwrap();
+        users
+            .set("anna", Some(Role::Operator), Some("correct horse"))
+            .unwrap();
         users
     }
 
     #[test]
     fn a_password_lets_in_and_no_other_does() {
         let users = users();
-        assert_eq!(Login::by_password(&users, "anna", "correct horse"), Some(Who { name: "anna".into(), role: Role::Operator }));
-        for (name, word) in [("anna", "wrong horse"), ("bert", "correct horse"), ("anna", "")] {
+        assert_eq!(
+            Login::by_password(&users, "anna", "correct horse"),
+            Some(Who {
+                name: "anna".into(),
+                role: Role::Operator
+            })
+        );
+        for (name, word) in [
+            ("anna", "wrong horse"),
+            ("bert", "correct horse"),
+            ("anna", ""),
+        ] {
             assert_eq!(Login::by_password(&users, name, word), None);
         }
     }
@@ -329,12 +411,23 @@ mod tests {
     #[test]
     fn a_session_ends_with_its_time_its_user_and_its_password() {
         let (keys, mut users, now) = (keys(), users(), SystemTime::now());
-        let anna = Who { name: "anna".into(), role: Role::Operator };
+        let anna = Who {
+            name: "anna".into(),
+            role: Role::Operator,
+        };
         let text = session(&keys, &users, &anna, now);
         assert_eq!(who(&keys, &users, &text, now), Some(anna));
         assert_eq!(who(&keys, &users, &text, now + SESSION), None, "over");
-        assert_eq!(who(&keys, &users, &text.replace("operator", "admin"), now), None, "forged");
-        assert_eq!(who(&super::tests::keys(), &users, &text, now), None, "of another cluster");
+        assert_eq!(
+            who(&keys, &users, &text.replace("operator", "admin"), now),
+            None,
+            "forged"
+        );
+        assert_eq!(
+            who(&super::tests::keys(), &users, &text, now),
+            None,
+            "of another cluster"
+        );
         users.set("anna", None, Some("another horse")).unwrap();
         assert_eq!(who(&keys, &users, &text, now), None, "another password");
         assert_eq!(who(&keys, &Users::default(), &text, now), None, "removed");
@@ -345,7 +438,11 @@ mod tests {
         let login = Login::default();
         let word = login.link(Moment::ZERO);
         assert!(login.by_link("guessed", Moment::ZERO).is_none());
-        assert!(login.by_link(&word, Moment::ZERO).is_some_and(|who| who.role == Role::Admin));
+        assert!(
+            login
+                .by_link(&word, Moment::ZERO)
+                .is_some_and(|who| who.role == Role::Admin)
+        );
         assert!(login.by_link(&word, Moment::ZERO).is_none());
         let late = login.link(Moment::ZERO);
         assert!(login.by_link(&late, LINK_LIFE).is_none());
@@ -353,10 +450,17 @@ mod tests {
 
     #[test]
     fn who_guesses_waits_longer_each_time_and_nobody_else_does() {
-        let (login, one, other) = (Login::default(), IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
+        let (login, one, other) = (
+            Login::default(),
+            IpAddr::from([10, 0, 0, 1]),
+            IpAddr::from([10, 0, 0, 2]),
+        );
         let at = Duration::from_secs;
         (0..TRIES).for_each(|_| login.wrong(one, at(0)));
-        assert_eq!((login.wait(one, at(0)), login.wait(other, at(0))), (at(1), at(0)));
+        assert_eq!(
+            (login.wait(one, at(0)), login.wait(other, at(0))),
+            (at(1), at(0))
+        );
         login.wrong(one, at(2));
         assert_eq!(login.wait(one, at(2)), at(2));
         assert_eq!(login.wait(one, at(9)), at(0));
@@ -368,10 +472,22 @@ mod tests {
         assert_eq!(Users::load(dir.path()).unwrap(), Users::default());
         users().store(dir.path()).unwrap();
         assert_eq!(Users::load(dir.path()).unwrap().user[0].name, "anna");
-        let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(dir.path().join(USERS_FILE)).unwrap().permissions());
+        let mode = std::os::unix::fs::PermissionsExt::mode(
+            &std::fs::metadata(dir.path().join(USERS_FILE))
+                .unwrap()
+                .permissions(),
+        );
         assert_eq!(mode & 0o777, 0o600);
-        assert!(Users::default().set("root", Some(Role::Viewer), Some("long enough")).is_err());
-        assert!(Users::default().set("anna", Some(Role::Viewer), Some("short")).is_err());
+        assert!(
+            Users::default()
+                .set("root", Some(Role::Viewer), Some("long enough"))
+                .is_err()
+        );
+        assert!(
+            Users::default()
+                .set("anna", Some(Role::Viewer), Some("short"))
+                .is_err()
+        );
     }
 
     /// A node was away when somebody was removed, and brought him back.
@@ -379,7 +495,11 @@ mod tests {
     fn the_newest_users_win_on_all_nodes() {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let (one, other) = (Door::default(), Door::default());
-        let made = one.change(dirs[0].path(), |users| users.set("anna", Some(Role::Admin), Some("long enough"))).unwrap();
+        let made = one
+            .change(dirs[0].path(), |users| {
+                users.set("anna", Some(Role::Admin), Some("long enough"))
+            })
+            .unwrap();
         other.told(dirs[1].path(), made.clone()).unwrap();
         one.change(dirs[0].path(), |users| {
             users.user.clear();
@@ -388,7 +508,10 @@ mod tests {
         .unwrap();
         one.untold.store(false, SeqCst);
         one.told(dirs[0].path(), other.users()).unwrap();
-        assert!(one.users().user.is_empty() && one.untold.load(SeqCst), "the older ones are answered with the newer ones");
+        assert!(
+            one.users().user.is_empty() && one.untold.load(SeqCst),
+            "the older ones are answered with the newer ones"
+        );
         other.told(dirs[1].path(), one.users()).unwrap();
         assert_eq!(other.users(), one.users());
         assert_eq!(Users::load(dirs[1].path()).unwrap(), one.users());

@@ -39,7 +39,11 @@ pub fn echo(socket: &Socket, address: IpAddr, patience: Duration) -> io::Result<
         match from.read(&mut buffer) {
             Ok(length) if answers(address, &buffer[..length], &token) => return Ok(true),
             Ok(_) => {}
-            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted) => {}
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted
+                ) => {}
             Err(error) => return Err(error),
         }
     }
@@ -55,7 +59,9 @@ pub fn open(address: IpAddr) -> io::Result<Socket> {
         IpAddr::V6(_) => (Domain::IPV6, Protocol::ICMPV6),
     };
     match Socket::new(domain, Type::RAW, Some(protocol)) {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Socket::new(domain, Type::DGRAM, Some(protocol)),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            Socket::new(domain, Type::DGRAM, Some(protocol))
+        }
         other => other,
     }
 }
@@ -73,7 +79,12 @@ fn request(address: IpAddr, token: &[u8; 16]) -> Vec<u8> {
 }
 
 fn checksum(bytes: &[u8]) -> u16 {
-    let words = bytes.chunks(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair.get(1).copied().unwrap_or(0)])));
+    let words = bytes.chunks(2).map(|pair| {
+        u32::from(u16::from_be_bytes([
+            pair[0],
+            pair.get(1).copied().unwrap_or(0),
+        ]))
+    });
     let mut sum: u32 = words.sum();
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
@@ -84,11 +95,15 @@ fn checksum(bytes: &[u8]) -> u16 {
 /// Whether this is the echo of `token`. A raw IPv4 socket delivers the IP header too.
 fn answers(address: IpAddr, bytes: &[u8], token: &[u8; 16]) -> bool {
     let echo = match (address, bytes.first()) {
-        (IpAddr::V4(_), Some(first)) if first >> 4 == 4 => bytes.get(usize::from(first & 0x0f) * 4..).unwrap_or_default(),
+        (IpAddr::V4(_), Some(first)) if first >> 4 == 4 => bytes
+            .get(usize::from(first & 0x0f) * 4..)
+            .unwrap_or_default(),
         _ => bytes,
     };
     let kind = if address.is_ipv4() { 0 } else { 129 };
-    echo.first() == Some(&kind) && echo.get(1) == Some(&0) && echo.get(HEADER..HEADER + token.len()) == Some(&token[..])
+    echo.first() == Some(&kind)
+        && echo.get(1) == Some(&0)
+        && echo.get(HEADER..HEADER + token.len()) == Some(&token[..])
 }
 
 #[cfg(test)]
@@ -109,7 +124,11 @@ mod tests {
     fn only_the_echo_of_this_question_counts() {
         let (v4, token) = (IpAddr::from([127, 0, 0, 1]), [7; 16]);
         let mut echo = request(v4, &token);
-        assert_eq!(checksum(&echo), 0, "a packet with its checksum sums up to nothing");
+        assert_eq!(
+            checksum(&echo),
+            0,
+            "a packet with its checksum sums up to nothing"
+        );
         assert!(!answers(v4, &echo, &token), "a request is no answer");
         echo[0] = 0;
         assert!(answers(v4, &echo, &token));
@@ -121,13 +140,20 @@ mod tests {
     #[test]
     fn checksums() {
         // The example of RFC 1071.
-        assert_eq!(checksum(&[0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7]), !0xddf2);
+        assert_eq!(
+            checksum(&[0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7]),
+            !0xddf2
+        );
     }
 
     /// Cut anywhere it is no answer; of IPv6 it has another number.
     #[test]
     fn only_whole_answers_count() {
-        let (v4, v6, token) = (IpAddr::from([127, 0, 0, 1]), IpAddr::from(std::net::Ipv6Addr::LOCALHOST), [9; 16]);
+        let (v4, v6, token) = (
+            IpAddr::from([127, 0, 0, 1]),
+            IpAddr::from(std::net::Ipv6Addr::LOCALHOST),
+            [9; 16],
+        );
         let mut echo = request(v4, &token);
         echo[0] = 0;
         let wrapped = [&[0x45; 20][..], &echo].concat();

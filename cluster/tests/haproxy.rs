@@ -1,7 +1,10 @@
 //! A real HAProxy in front of two servers on two subnets, each in a network namespace of its own: its health checks ask the
 //! daemon's HTTP server there, and traffic follows what that says. Needs root, `ip`, `unshare` and HAProxy (`tests/setup`).
 
-#![expect(clippy::unwrap_used, reason = "a test: clippy knows only functions marked as tests")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "a test: clippy knows only functions marked as tests"
+)]
 
 use cluster::daemon::http::metrics::Figures;
 use cluster::daemon::http::{AnswerSource, Doors, HttpServer, serve};
@@ -59,7 +62,11 @@ impl Server {
                 let _ = answer(client, name);
             }
         });
-        Server { said, _http: http, _space: space }
+        Server {
+            said,
+            _http: http,
+            _space: space,
+        }
     }
 
     fn serves(&self, serves: bool) {
@@ -74,7 +81,11 @@ fn answer(mut client: TcpStream, name: &str) -> std::io::Result<()> {
     while !head.ends_with(b"\r\n\r\n") && client.read(&mut byte)? == 1 {
         head.push(byte[0]);
     }
-    write!(client, "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{name}", name.len())
+    write!(
+        client,
+        "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{name}",
+        name.len()
+    )
 }
 
 fn configuration(method: &str, pid: &str) -> String {
@@ -114,8 +125,11 @@ fn ask(client: &Namespace) -> Option<String> {
 /// Asks until the last ten answers were given by exactly these nodes: what the checks last saw has taken hold.
 fn follows(client: &Namespace, wanted: &[&str]) {
     let began = Instant::now();
-    let wanted: BTreeSet<Option<String>> =
-        if wanted.is_empty() { [None].into() } else { wanted.iter().map(|name| Some((*name).to_owned())).collect() };
+    let wanted: BTreeSet<Option<String>> = if wanted.is_empty() {
+        [None].into()
+    } else {
+        wanted.iter().map(|name| Some((*name).to_owned())).collect()
+    };
     loop {
         let seen: BTreeSet<Option<String>> = (0..10).map(|_| ask(client)).collect();
         if seen == wanted {
@@ -127,18 +141,41 @@ fn follows(client: &Namespace, wanted: &[&str]) {
 
 fn traffic_follows(method: &str) {
     let program = "/usr/sbin/haproxy";
-    assert!(fs::exists(program).unwrap(), "{program} is missing: run tests/setup");
+    assert!(
+        fs::exists(program).unwrap(),
+        "{program} is missing: run tests/setup"
+    );
     let [client, middle, first, second] = [(); 4].map(|()| Namespace::new().unwrap());
-    middle.link("n0", &client, ["10.94.0.1", "10.94.0.2"]).unwrap();
-    middle.link("n1", &first, ["10.94.1.1", "10.94.1.2"]).unwrap();
-    middle.link("n2", &second, ["10.94.2.1", "10.94.2.2"]).unwrap();
-    let (a, b) = (Server::new(first, "a", "10.94.1.2"), Server::new(second, "b", "10.94.2.2"));
+    middle
+        .link("n0", &client, ["10.94.0.1", "10.94.0.2"])
+        .unwrap();
+    middle
+        .link("n1", &first, ["10.94.1.1", "10.94.1.2"])
+        .unwrap();
+    middle
+        .link("n2", &second, ["10.94.2.1", "10.94.2.2"])
+        .unwrap();
+    let (a, b) = (
+        Server::new(first, "a", "10.94.1.2"),
+        Server::new(second, "b", "10.94.2.2"),
+    );
     let dir = tempfile::tempdir().unwrap();
     let (file, pid) = (dir.path().join("haproxy.cfg"), dir.path().join("pid"));
     fs::write(&file, configuration(method, pid.to_str().unwrap())).unwrap();
     // In the foreground, and one process: it ends with this one's kill.
     let log = File::create(dir.path().join("log")).unwrap();
-    let _balancer = middle.inside(|| Balancer(Command::new(program).args(["-db", "-f"]).arg(&file).stderr(log).spawn().unwrap())).unwrap();
+    let _balancer = middle
+        .inside(|| {
+            Balancer(
+                Command::new(program)
+                    .args(["-db", "-f"])
+                    .arg(&file)
+                    .stderr(log)
+                    .spawn()
+                    .unwrap(),
+            )
+        })
+        .unwrap();
     a.serves(true);
     follows(&client, &["a"]);
     // A mirror changes sides.

@@ -48,7 +48,13 @@ pub trait Arbiter: Send + Sync + std::fmt::Debug {
     /// This node, a primary with `identity`, wants to go on as `next` without its secondary. The intent is on disk. Ends early
     /// when `ending` says so: then the answer does not matter. `silent`: this node has measured that the secondary is silent, just
     /// now; otherwise it may have been lost long ago, as for one that did not run itself.
-    fn go_on_alone(&self, identity: &Identity, next: Uuid, silent: bool, ending: &dyn Fn() -> bool) -> LeadDecision;
+    fn go_on_alone(
+        &self,
+        identity: &Identity,
+        next: Uuid,
+        silent: bool,
+        ending: &dyn Fn() -> bool,
+    ) -> LeadDecision;
 }
 
 /// A pair without a cluster: nobody promotes the secondary but an operator, so the primary may go on.
@@ -60,7 +66,15 @@ impl Arbiter for AlwaysConsents {
         false
     }
 
-    fn go_on_alone(&self, _identity: &Identity, _next: Uuid, _silent: bool, _ending: &dyn Fn() -> bool) -> LeadDecision {
-        LeadDecision::Granted { superseded: Vec::new() }
+    fn go_on_alone(
+        &self,
+        _identity: &Identity,
+        _next: Uuid,
+        _silent: bool,
+        _ending: &dyn Fn() -> bool,
+    ) -> LeadDecision {
+        LeadDecision::Granted {
+            superseded: Vec::new(),
+        }
     }
 }

@@ -17,13 +17,19 @@ pub fn point(name: &str) {
     }
     static ASKED: OnceLock<Option<(String, AtomicU64, &str)>> = OnceLock::new();
     let asked = ASKED.get_or_init(|| {
-        let ways = ["UNDERSTUDY_TEST_PANIC", "UNDERSTUDY_TEST_HANG", "UNDERSTUDY_TEST_FAIL"];
+        let ways = [
+            "UNDERSTUDY_TEST_PANIC",
+            "UNDERSTUDY_TEST_HANG",
+            "UNDERSTUDY_TEST_FAIL",
+        ];
         let (way, text) = ways.into_iter().find_map(|way| Some((way, asked(way)?)))?;
         let (name, count) = text.split_once(':')?;
         tracing::warn!(way, name, count, "a test lets something end at a point");
         Some((name.to_owned(), AtomicU64::new(count.parse().ok()?), way))
     });
-    let Some((_, left, way)) = asked.as_ref().filter(|(wanted, ..)| wanted == name) else { return };
+    let Some((_, left, way)) = asked.as_ref().filter(|(wanted, ..)| wanted == name) else {
+        return;
+    };
     if left.fetch_sub(1, SeqCst) == 1 {
         tracing::warn!(way, name, "a test lets something end here");
         match *way {
@@ -38,7 +44,8 @@ pub fn point(name: &str) {
 pub fn checkpoint_every() -> Duration {
     static EVERY: OnceLock<Duration> = OnceLock::new();
     *EVERY.get_or_init(|| {
-        let every = asked("UNDERSTUDY_TEST_CHECKPOINT").and_then(|text| humantime::parse_duration(&text).ok());
+        let every = asked("UNDERSTUDY_TEST_CHECKPOINT")
+            .and_then(|text| humantime::parse_duration(&text).ok());
         if let Some(every) = every {
             tracing::warn!(?every, "a test sets the time between checkpoints");
         }
@@ -50,7 +57,8 @@ pub fn checkpoint_every() -> Duration {
 pub fn handshake_timeout() -> Duration {
     static TIMEOUT: OnceLock<Duration> = OnceLock::new();
     *TIMEOUT.get_or_init(|| {
-        let timeout = asked("UNDERSTUDY_TEST_HANDSHAKE").and_then(|text| humantime::parse_duration(&text).ok());
+        let timeout = asked("UNDERSTUDY_TEST_HANDSHAKE")
+            .and_then(|text| humantime::parse_duration(&text).ok());
         if let Some(timeout) = timeout {
             tracing::warn!(?timeout, "a test sets the time for a handshake");
         }
@@ -82,7 +90,10 @@ pub fn protocol_version() -> Option<u16> {
     *VERSION.get_or_init(|| {
         let version = asked("UNDERSTUDY_TEST_PROTOCOL_VERSION").and_then(|text| text.parse().ok());
         if let Some(version) = version {
-            tracing::warn!(version, "a test makes this node claim another protocol version");
+            tracing::warn!(
+                version,
+                "a test makes this node claim another protocol version"
+            );
         }
         version
     })
@@ -94,5 +105,9 @@ pub fn boot_id() -> Option<String> {
 }
 
 fn asked(variable: &str) -> Option<String> {
-    if cfg!(debug_assertions) { std::env::var(variable).ok() } else { None }
+    if cfg!(debug_assertions) {
+        std::env::var(variable).ok()
+    } else {
+        None
+    }
 }

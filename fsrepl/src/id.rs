@@ -87,7 +87,9 @@ impl IdSet {
     /// Takes `id` out; false if it was not there.
     pub fn remove(&mut self, id: ObjectId) -> bool {
         let (number, bit) = place(id);
-        let Some(word) = self.words.get_mut(&number) else { return false };
+        let Some(word) = self.words.get_mut(&number) else {
+            return false;
+        };
         let was = *word & bit != 0;
         *word &= !bit;
         if *word == 0 {
@@ -110,11 +112,19 @@ impl IdSet {
 
     /// All ids, in order.
     pub fn sorted(&self) -> Vec<ObjectId> {
-        let mut words: Vec<_> = self.words.iter().map(|(number, word)| (*number, *word)).collect();
+        let mut words: Vec<_> = self
+            .words
+            .iter()
+            .map(|(number, word)| (*number, *word))
+            .collect();
         words.sort_unstable();
         words
             .iter()
-            .flat_map(|(number, word)| (0..64).filter(move |bit| word >> bit & 1 == 1).map(move |bit| ObjectId(number << 6 | bit)))
+            .flat_map(|(number, word)| {
+                (0..64)
+                    .filter(move |bit| word >> bit & 1 == 1)
+                    .map(move |bit| ObjectId(number << 6 | bit))
+            })
             .collect()
     }
 
@@ -145,7 +155,11 @@ mod tests {
             assert!(set.insert(ObjectId(id)) && !set.insert(ObjectId(id)));
         }
         assert!(set.remove(ObjectId(2)) && !set.remove(ObjectId(2)) && set.contains(ObjectId(64)));
-        let runs = |runs: Vec<(ObjectId, ObjectId)>| runs.iter().map(|(first, last)| (first.0, last.0)).collect::<Vec<_>>();
+        let runs = |runs: Vec<(ObjectId, ObjectId)>| {
+            runs.iter()
+                .map(|(first, last)| (first.0, last.0))
+                .collect::<Vec<_>>()
+        };
         assert_eq!(runs(set.take_runs(3)), [(1, 1), (3, 3), (63, 65)]);
         assert_eq!(runs(set.take_runs(3)), [(900, 900)]);
         assert!(set.is_empty());

@@ -208,7 +208,12 @@ impl Identity {
     pub fn begin(&mut self, next: Uuid, superseded: &[Uuid], boot: String) {
         let led = self.role == Role::Primary;
         let former = std::mem::replace(&mut self.current, next);
-        let own = self.tried.iter().copied().chain(self.intent).filter(|&own| own != next);
+        let own = self
+            .tried
+            .iter()
+            .copied()
+            .chain(self.intent)
+            .filter(|&own| own != next);
         let mut history: Vec<Uuid> = superseded.iter().copied().chain(own).collect();
         if !former.is_nil() && former != next {
             history.push(former);
@@ -232,7 +237,11 @@ impl Identity {
 
     /// These generations of another history are past: an operator chose this one.
     pub fn outlive(&mut self, generations: &[Uuid]) {
-        let new: Vec<Uuid> = generations.iter().copied().filter(|one| *one != self.current && !self.history.contains(one)).collect();
+        let new: Vec<Uuid> = generations
+            .iter()
+            .copied()
+            .filter(|one| *one != self.current && !self.history.contains(one))
+            .collect();
         self.history.splice(0..0, new);
         self.history.truncate(IDENTITY_HISTORY);
         self.forget_led();
@@ -296,7 +305,11 @@ impl Identity {
 
     fn refuse_for_good(&mut self, replicas: &[Uuid]) {
         let own = self.node;
-        let new: Vec<Uuid> = replicas.iter().copied().filter(|one| *one != own && !self.replaced.contains(one)).collect();
+        let new: Vec<Uuid> = replicas
+            .iter()
+            .copied()
+            .filter(|one| *one != own && !self.replaced.contains(one))
+            .collect();
         self.replaced.extend(new);
         let surplus = self.replaced.len().saturating_sub(IDENTITY_REPLACED);
         self.replaced.drain(..surplus);
@@ -319,7 +332,8 @@ impl Identity {
         let (history, current) = (&self.history, self.current);
         self.led.sort_unstable();
         self.led.dedup();
-        self.led.retain(|generation| *generation == current || history.contains(generation));
+        self.led
+            .retain(|generation| *generation == current || history.contains(generation));
     }
 
     fn settle(&mut self) {
@@ -361,14 +375,21 @@ pub fn boot_id() -> io::Result<String> {
     if let Some(boot) = crate::faults::boot_id() {
         return Ok(boot);
     }
-    Ok(std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
+    Ok(std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?
+        .trim()
+        .to_owned())
 }
 
 /// Opens the hidden directory, made on demand, readable by root only.
 pub fn hidden_directory(root: impl AsFd) -> io::Result<OwnedFd> {
     let root = root.as_fd();
     match mkdirat(root, HIDDEN, Mode::RWXU) {
-        Ok(()) => fsync(openat(root, ".", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)?,
+        Ok(()) => fsync(openat(
+            root,
+            ".",
+            OFlags::DIRECTORY | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?)?,
         Err(Errno::EXIST) => {}
         Err(error) => return Err(error.into()),
     }
@@ -382,7 +403,12 @@ fn open_hidden(root: impl AsFd) -> io::Result<OwnedFd> {
 
 fn read(root: impl AsFd) -> io::Result<Vec<u8>> {
     let hidden = open_hidden(root)?;
-    let file = File::from(openat(&hidden, FILE, OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?);
+    let file = File::from(openat(
+        &hidden,
+        FILE,
+        OFlags::NOFOLLOW | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?);
     let mut bytes = Vec::new();
     file.take(IDENTITY_FILE + 1).read_to_end(&mut bytes)?;
     Ok(bytes)
@@ -437,9 +463,15 @@ struct Version {
 
 /// Two lines: the identity, and the digest of that line with its end.
 fn encode(identity: &Identity) -> Vec<u8> {
-    let mut line = serde_json::to_vec(&IdentityFile { schema: SCHEMA, identity }).expect("plain data becomes JSON");
+    let mut line = serde_json::to_vec(&IdentityFile {
+        schema: SCHEMA,
+        identity,
+    })
+    .expect("plain data becomes JSON");
     line.push(b'\n');
-    let seal = Seal { blake3: blake3::hash(&line).to_hex().to_string() };
+    let seal = Seal {
+        blake3: blake3::hash(&line).to_hex().to_string(),
+    };
     line.extend(serde_json::to_vec(&seal).expect("plain data becomes JSON"));
     line.push(b'\n');
     line
@@ -460,22 +492,32 @@ fn decode(bytes: &[u8]) -> Result<Identity, Failure> {
     if bytes.len() as u64 > IDENTITY_FILE {
         return Err(damaged("too long"));
     }
-    let end = bytes.iter().position(|&byte| byte == b'\n').ok_or_else(|| damaged("no second line"))? + 1;
+    let end = bytes
+        .iter()
+        .position(|&byte| byte == b'\n')
+        .ok_or_else(|| damaged("no second line"))?
+        + 1;
     let (line, seal) = bytes.split_at(end);
-    let seal: Seal = serde_json::from_slice(seal).map_err(|_| damaged("its checksum line is unreadable"))?;
+    let seal: Seal =
+        serde_json::from_slice(seal).map_err(|_| damaged("its checksum line is unreadable"))?;
     if seal.blake3 != blake3::hash(line).to_hex().as_str() {
         return Err(damaged("its checksum does not match"));
     }
-    let version: Version = serde_json::from_slice(line).map_err(|_| damaged("it names no schema"))?;
+    let version: Version =
+        serde_json::from_slice(line).map_err(|_| damaged("it names no schema"))?;
     if version.schema != SCHEMA {
         return Err(Failure::new(
             FailureKind::Refused,
             "cannot use the replica",
-            format!("its {HIDDEN}/{FILE} has schema {} and this program knows {SCHEMA}", version.schema),
+            format!(
+                "its {HIDDEN}/{FILE} has schema {} and this program knows {SCHEMA}",
+                version.schema
+            ),
             "use the version of understudy that wrote it, or a newer one",
         ));
     }
-    let mut identity: Identity = serde_json::from_slice(line).map_err(|error| damaged(&error.to_string()))?;
+    let mut identity: Identity =
+        serde_json::from_slice(line).map_err(|error| damaged(&error.to_string()))?;
     identity.history.truncate(IDENTITY_HISTORY);
     Ok(identity)
 }
@@ -524,7 +566,10 @@ mod tests {
             value["schema"] = schema.into();
             value["later"] = true.into();
             let line = format!("{value}\n");
-            format!("{line}{{\"blake3\":\"{}\"}}\n", blake3::hash(line.as_bytes()).to_hex())
+            format!(
+                "{line}{{\"blake3\":\"{}\"}}\n",
+                blake3::hash(line.as_bytes()).to_hex()
+            )
         };
         decode(sealed(1).as_bytes()).unwrap();
         let failure = decode(sealed(2).as_bytes()).unwrap_err();
@@ -559,13 +604,24 @@ mod tests {
         survivor.peer = old.node;
         survivor.base = survivor.current;
         survivor.replace_peer();
-        assert_eq!((survivor.peer, survivor.base, survivor.replaced.as_slice()), (Uuid::nil(), Uuid::nil(), &[old.node][..]));
+        assert_eq!(
+            (survivor.peer, survivor.base, survivor.replaced.as_slice()),
+            (Uuid::nil(), Uuid::nil(), &[old.node][..])
+        );
         survivor.replace_peer();
-        assert_eq!(survivor.replaced, [old.node], "saying it again changes nothing");
+        assert_eq!(
+            survivor.replaced,
+            [old.node],
+            "saying it again changes nothing"
+        );
         let mut new = Identity::join(&survivor, "b");
         assert!(new.replaced.is_empty());
         new.adopt(&survivor);
-        assert_eq!(new.replaced, [old.node], "the new one refuses it too, when it leads");
+        assert_eq!(
+            new.replaced,
+            [old.node],
+            "the new one refuses it too, when it leads"
+        );
         for _ in 0..IDENTITY_REPLACED + 3 {
             survivor.peer = Uuid::new_v4();
             survivor.replace_peer();

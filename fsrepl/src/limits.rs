@@ -148,8 +148,12 @@ pub const ASIDE_MOUNTS: usize = 8;
 /// Mounts of a replica that others took off, whose users are named when the engine ends.
 pub const LOST_MOUNTS: usize = 32;
 /// Pauses between attempts to put a mount back, before the engine gives up.
-pub const MOUNT_TRIES: [Duration; 4] =
-    [Duration::from_millis(1), Duration::from_millis(10), Duration::from_millis(100), Duration::from_secs(1)];
+pub const MOUNT_TRIES: [Duration; 4] = [
+    Duration::from_millis(1),
+    Duration::from_millis(10),
+    Duration::from_millis(100),
+    Duration::from_secs(1),
+];
 /// How far back a directory is searched for changes that were made to it directly while its mounts were put back.
 pub const BARE_SPAN: Duration = Duration::from_secs(60);
 /// News for a cluster's daemon that an engine remembers.

@@ -87,7 +87,16 @@ pub struct Op<'a> {
 impl<'a> Op<'a> {
     /// An operation without body and payload.
     pub fn new(kind: u8, object: ObjectId) -> Op<'a> {
-        Op { kind, flags: 0, object, offset: 0, mtime: Stamp::default(), aux: 0, body: Vec::new(), payload: &[] }
+        Op {
+            kind,
+            flags: 0,
+            object,
+            offset: 0,
+            mtime: Stamp::default(),
+            aux: 0,
+            body: Vec::new(),
+            payload: &[],
+        }
     }
 
     /// Bytes of its outcome, with what describes it.

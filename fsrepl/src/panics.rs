@@ -44,10 +44,19 @@ pub fn contain_thread() {
 }
 
 fn words(panic: &PanicHookInfo<'_>, thread: Option<&str>, contained: bool) -> Vec<u8> {
-    let ends = if contained { "goes on without what it was doing" } else { "ends, so that the other node acts" };
+    let ends = if contained {
+        "goes on without what it was doing"
+    } else {
+        "ends, so that the other node acts"
+    };
     let thread = thread.unwrap_or("without a name");
-    let text = format!("understudy: a fault of the program in thread {thread}: it {ends}; please report it: {panic}");
-    let line: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
+    let text = format!(
+        "understudy: a fault of the program in thread {thread}: it {ends}; please report it: {panic}"
+    );
+    let line: String = text
+        .chars()
+        .map(|c| if c.is_control() { ' ' } else { c })
+        .collect();
     let mut line = line.into_bytes();
     line.truncate(WORDS_MOST - 1);
     line.push(b'\n');
@@ -61,7 +70,11 @@ fn say(words: Vec<u8>) {
         let _ = rustix::io::write(std::io::stderr(), &words);
         let _ = said.try_send(());
     };
-    if std::thread::Builder::new().name("last-words".into()).spawn(speak).is_ok() {
+    if std::thread::Builder::new()
+        .name("last-words".into())
+        .spawn(speak)
+        .is_ok()
+    {
         let _ = heard.recv_timeout(LAST_WORDS);
     }
 }

@@ -44,13 +44,23 @@ pub fn network(ip: IpAddr) -> IpAddr {
 
 impl Rule {
     fn new(most: usize, each: usize) -> Rule {
-        Rule { most, each, open: BTreeMap::new(), known: HashMap::new(), next: 0 }
+        Rule {
+            most,
+            each,
+            open: BTreeMap::new(),
+            known: HashMap::new(),
+            next: 0,
+        }
     }
 
     /// Whose places an address is counted among.
     fn source(&self, ip: IpAddr) -> IpAddr {
         let ip = ip.to_canonical();
-        if self.known.contains_key(&ip) { ip } else { network(ip) }
+        if self.known.contains_key(&ip) {
+            ip
+        } else {
+            network(ip)
+        }
     }
 
     /// Somebody has come: the number of its place, and of the one that makes room. None: all places belong to those that are known.
@@ -60,15 +70,30 @@ impl Rule {
             *seen = now;
         }
         let mut held: HashMap<IpAddr, usize> = HashMap::new();
-        self.open.values().for_each(|source| *held.entry(*source).or_default() += 1);
-        let oldest_of = |source: IpAddr| self.open.iter().find(|(_, of)| **of == source).map(|(&number, _)| number);
+        self.open
+            .values()
+            .for_each(|source| *held.entry(*source).or_default() += 1);
+        let oldest_of = |source: IpAddr| {
+            self.open
+                .iter()
+                .find(|(_, of)| **of == source)
+                .map(|(&number, _)| number)
+        };
         let out = if held.get(&source).is_some_and(|&own| own >= self.each) {
             oldest_of(source)
         } else if self.open.len() >= self.most {
             let is_kept = |source: &IpAddr| self.known.contains_key(source) && held[source] <= KEPT;
             // Of two that have as many, the one that came first: `max_by_key` takes the last.
-            let others = self.open.iter().rev().filter(|(_, of)| self.known.contains_key(&source) || !is_kept(of));
-            Some(others.max_by_key(|(_, of)| (!is_kept(of), held[of])).map(|(&number, _)| number)?)
+            let others = self
+                .open
+                .iter()
+                .rev()
+                .filter(|(_, of)| self.known.contains_key(&source) || !is_kept(of));
+            Some(
+                others
+                    .max_by_key(|(_, of)| (!is_kept(of), held[of]))
+                    .map(|(&number, _)| number)?,
+            )
         } else {
             None
         };
@@ -82,13 +107,25 @@ impl Rule {
     fn know(&mut self, number: Option<u64>, ip: IpAddr, now: Instant) {
         let ip = ip.to_canonical();
         if !self.known.contains_key(&ip) {
-            let near = self.known.keys().filter(|other| network(**other) == network(ip)).count();
+            let near = self
+                .known
+                .keys()
+                .filter(|other| network(**other) == network(ip))
+                .count();
             if near >= KNOWN_OF_ONE {
                 return;
             }
             if self.known.len() >= KNOWN {
-                let longest = self.known.iter().min_by_key(|(_, seen)| **seen).map(|(&ip, &seen)| (ip, seen));
-                let Some((gone, _)) = longest.filter(|(_, seen)| now.saturating_duration_since(*seen) >= FORGET) else { return };
+                let longest = self
+                    .known
+                    .iter()
+                    .min_by_key(|(_, seen)| **seen)
+                    .map(|(&ip, &seen)| (ip, seen));
+                let Some((gone, _)) =
+                    longest.filter(|(_, seen)| now.saturating_duration_since(*seen) >= FORGET)
+                else {
+                    return;
+                };
                 self.known.remove(&gone);
             }
         }
@@ -114,7 +151,11 @@ struct Occupancy {
 impl PortSlots {
     /// `most` at once, `each` of them for one source.
     pub fn new(most: usize, each: usize) -> Arc<PortSlots> {
-        Arc::new(PortSlots(Mutex::new(Occupancy { rule: Rule::new(most, each), sockets: HashMap::new(), refused: 0 })))
+        Arc::new(PortSlots(Mutex::new(Occupancy {
+            rule: Rule::new(most, each),
+            sockets: HashMap::new(),
+            refused: 0,
+        })))
     }
 
     /// Places that are taken.
@@ -130,14 +171,17 @@ impl PortSlots {
     /// Those are known from the beginning.
     pub fn know(&self, ips: impl IntoIterator<Item = IpAddr>) {
         let (mut state, now) = (self.0.lock(), Instant::now());
-        ips.into_iter().for_each(|ip| state.rule.know(None, ip, now));
+        ips.into_iter()
+            .for_each(|ip| state.rule.know(None, ip, now));
     }
 
     /// A place for `stream`, which may be shut down from now on to make room. None: close it.
     pub fn take(self: &Arc<PortSlots>, ip: IpAddr, stream: impl AsFd) -> Option<PortSlot> {
         let mut state = self.0.lock();
         let socket = rustix::io::fcntl_dupfd_cloexec(stream, 0).ok();
-        let Some((socket, (number, out))) = socket.and_then(|socket| Some((socket, state.rule.arrive(ip, Instant::now())?))) else {
+        let Some((socket, (number, out))) =
+            socket.and_then(|socket| Some((socket, state.rule.arrive(ip, Instant::now())?)))
+        else {
             state.refused += 1;
             return None;
         };
@@ -147,7 +191,11 @@ impl PortSlots {
             // Who has gone already needs no end.
             let _ = shutdown(&socket, Shutdown::Both);
         }
-        Some(PortSlot { places: self.clone(), number, ip })
+        Some(PortSlot {
+            places: self.clone(),
+            number,
+            ip,
+        })
     }
 }
 
@@ -162,7 +210,11 @@ pub struct PortSlot {
 impl PortSlot {
     /// Whoever has it is answered, or has proved its key: the next time it is known.
     pub fn known(&self) {
-        self.places.0.lock().rule.know(Some(self.number), self.ip, Instant::now());
+        self.places
+            .0
+            .lock()
+            .rule
+            .know(Some(self.number), self.ip, Instant::now());
     }
 }
 
@@ -218,12 +270,22 @@ mod tests {
         let (node, _) = rule.arrive(ip("10.0.0.2"), now).unwrap();
         for number in 0..50 {
             let (_, out) = rule.arrive(ip("10.0.0.66"), now).unwrap();
-            assert_eq!(out.is_some(), number >= 6, "beyond its own bound it loses its own oldest");
+            assert_eq!(
+                out.is_some(),
+                number >= 6,
+                "beyond its own bound it loses its own oldest"
+            );
         }
         for other in 10..40 {
-            assert!(rule.arrive(IpAddr::from([10, 0, 0, other]), now).is_some(), "whoever comes gets in");
+            assert!(
+                rule.arrive(IpAddr::from([10, 0, 0, other]), now).is_some(),
+                "whoever comes gets in"
+            );
         }
-        assert!(!rule.open.contains_key(&node), "strangers alone, each with one: the oldest goes");
+        assert!(
+            !rule.open.contains_key(&node),
+            "strangers alone, each with one: the oldest goes"
+        );
     }
 
     /// One host with five addresses, each with as many sockets as it may have, kept a balancer out.
@@ -231,7 +293,9 @@ mod tests {
     fn who_was_answered_before_is_let_in_and_stays() {
         let (mut rule, now) = (Rule::new(8, 6), Instant::now());
         rule.know(None, ip("10.0.0.9"), now);
-        let flood = |rule: &mut Rule| (0..200).for_each(|n| assert!(rule.arrive(IpAddr::from([10, 0, 1, n]), now).is_some()));
+        let flood = |rule: &mut Rule| {
+            (0..200).for_each(|n| assert!(rule.arrive(IpAddr::from([10, 0, 1, n]), now).is_some()))
+        };
         flood(&mut rule);
         let (number, _) = rule.arrive(ip("10.0.0.9"), now).unwrap();
         flood(&mut rule);
@@ -244,7 +308,8 @@ mod tests {
         rule.know(None, ip("fd00::9"), now);
         let (known, _) = rule.arrive(ip("fd00::9"), now).unwrap();
         for host in 10..200_u128 {
-            rule.arrive(Ipv6Addr::from_bits(0xfd00 << 112 | host).into(), now).unwrap();
+            rule.arrive(Ipv6Addr::from_bits(0xfd00 << 112 | host).into(), now)
+                .unwrap();
         }
         assert!(rule.open.len() == 3 && rule.open.contains_key(&known));
         assert_eq!(rule.source(ip("::ffff:10.0.0.1")), ip("10.0.0.1"));
@@ -260,9 +325,16 @@ mod tests {
         rule.know(None, ip("10.9.0.0"), now + FORGET);
         assert!(rule.known.len() == KNOWN && rule.known.contains_key(&ip("10.9.0.0")));
         for n in 0..100_u128 {
-            rule.know(None, Ipv6Addr::from_bits(0xfd00 << 112 | n).into(), now + FORGET * 2);
+            rule.know(
+                None,
+                Ipv6Addr::from_bits(0xfd00 << 112 | n).into(),
+                now + FORGET * 2,
+            );
         }
-        assert_eq!(rule.known.keys().filter(|ip| ip.is_ipv6()).count(), KNOWN_OF_ONE);
+        assert_eq!(
+            rule.known.keys().filter(|ip| ip.is_ipv6()).count(),
+            KNOWN_OF_ONE
+        );
     }
 
     proptest! {

@@ -143,8 +143,19 @@ pub struct Failure {
 
 impl Failure {
     /// A failure of `kind`; see the fields for the meaning of the three texts.
-    pub fn new(kind: FailureKind, what: impl Into<String>, why: impl Into<String>, cure: impl Into<String>) -> Self {
-        Failure { kind, cause: Cause::Failed, what: what.into(), why: why.into(), cure: cure.into() }
+    pub fn new(
+        kind: FailureKind,
+        what: impl Into<String>,
+        why: impl Into<String>,
+        cure: impl Into<String>,
+    ) -> Self {
+        Failure {
+            kind,
+            cause: Cause::Failed,
+            what: what.into(),
+            why: why.into(),
+            cure: cure.into(),
+        }
     }
 
     /// The same with a cause that others decide by.

@@ -15,7 +15,11 @@ use std::sync::atomic::{AtomicU32, AtomicU64};
 pub type Sys<T> = Result<T, Errno>;
 
 fn last() -> Errno {
-    Errno::from_raw_os_error(std::io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO))
+    Errno::from_raw_os_error(
+        std::io::Error::last_os_error()
+            .raw_os_error()
+            .unwrap_or(libc::EIO),
+    )
 }
 
 fn check(ret: libc::c_int) -> Sys<libc::c_int> {
@@ -85,7 +89,11 @@ impl Handle {
 
     fn to_raw(&self) -> RawHandle {
         let (handle_type, bytes) = self.parts();
-        let mut raw = RawHandle { handle_bytes: bytes.len() as u32, handle_type, bytes: [0; HANDLE_BYTES] };
+        let mut raw = RawHandle {
+            handle_bytes: bytes.len() as u32,
+            handle_type,
+            bytes: [0; HANDLE_BYTES],
+        };
         raw.bytes[..bytes.len()].copy_from_slice(bytes);
         raw
     }
@@ -93,12 +101,29 @@ impl Handle {
 
 /// Handle of `name` in `dir` (an empty name means `dir` itself); symbolic links are not followed.
 pub fn name_to_handle(dir: BorrowedFd<'_>, name: &CStr) -> Sys<Handle> {
-    let mut raw = RawHandle { handle_bytes: HANDLE_BYTES as u32, handle_type: 0, bytes: [0; HANDLE_BYTES] };
+    let mut raw = RawHandle {
+        handle_bytes: HANDLE_BYTES as u32,
+        handle_type: 0,
+        bytes: [0; HANDLE_BYTES],
+    };
     let mut mount_id: libc::c_int = 0;
-    let flags = if name.is_empty() { libc::AT_EMPTY_PATH } else { 0 };
+    let flags = if name.is_empty() {
+        libc::AT_EMPTY_PATH
+    } else {
+        0
+    };
     // SAFETY: `raw` has the layout of struct file_handle with room for `handle_bytes` bytes behind it,
     // `name` is NUL-terminated, and both outlive the call.
-    let ret = unsafe { libc::syscall(libc::SYS_name_to_handle_at, dir.as_raw_fd(), name.as_ptr(), &raw mut raw, &raw mut mount_id, flags) };
+    let ret = unsafe {
+        libc::syscall(
+            libc::SYS_name_to_handle_at,
+            dir.as_raw_fd(),
+            name.as_ptr(),
+            &raw mut raw,
+            &raw mut mount_id,
+            flags,
+        )
+    };
     check_long(ret)?;
     Ok(Handle::from_raw(&raw))
 }
@@ -125,7 +150,14 @@ pub fn open_by_handle(mount: BorrowedFd<'_>, handle: &Handle, flags: libc::c_int
 fn open_by_handle_once(mount: BorrowedFd<'_>, handle: &Handle, flags: libc::c_int) -> Sys<OwnedFd> {
     let mut raw = handle.to_raw();
     // SAFETY: `raw` has the layout of struct file_handle and its `handle_bytes` lie inside it.
-    let fd = unsafe { libc::syscall(libc::SYS_open_by_handle_at, mount.as_raw_fd(), &raw mut raw, flags | libc::O_CLOEXEC) };
+    let fd = unsafe {
+        libc::syscall(
+            libc::SYS_open_by_handle_at,
+            mount.as_raw_fd(),
+            &raw mut raw,
+            flags | libc::O_CLOEXEC,
+        )
+    };
     let fd = check_long(fd)?;
     // SAFETY: the kernel just gave us this descriptor; nobody else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(fd as libc::c_int) })
@@ -176,13 +208,27 @@ fn forget_parent() {
         // Past the C library, which keeps some for itself and would leave them ignored. Nothing but zeros is the default.
         let default = [0u64; 4];
         for signal in 1..=SIGNALS {
-            libc::syscall(libc::SYS_rt_sigaction, signal, default.as_ptr(), std::ptr::null::<u64>(), size_of::<u64>());
+            libc::syscall(
+                libc::SYS_rt_sigaction,
+                signal,
+                default.as_ptr(),
+                std::ptr::null::<u64>(),
+                size_of::<u64>(),
+            );
         }
         libc::umask(0o022);
         for (resource, soft, hard) in SERVICE_LIMITS {
-            let mut own = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-            let wanted = libc::rlimit { rlim_cur: soft, rlim_max: hard };
-            if libc::setrlimit(resource, &raw const wanted) != 0 && libc::getrlimit(resource, &raw mut own) == 0 {
+            let mut own = libc::rlimit {
+                rlim_cur: 0,
+                rlim_max: 0,
+            };
+            let wanted = libc::rlimit {
+                rlim_cur: soft,
+                rlim_max: hard,
+            };
+            if libc::setrlimit(resource, &raw const wanted) != 0
+                && libc::getrlimit(resource, &raw mut own) == 0
+            {
                 // More than this process may have is not for it to give.
                 own.rlim_cur = soft.min(own.rlim_max);
                 libc::setrlimit(resource, &raw const own);
@@ -194,11 +240,19 @@ fn forget_parent() {
         // Of this process (1), as its nice value says (0).
         libc::syscall(libc::SYS_ioprio_set, 1, 0, 0);
         libc::prctl(libc::PR_SET_TIMERSLACK, 50_000);
-        let score = libc::open(c"/proc/self/oom_score_adj".as_ptr(), libc::O_WRONLY | libc::O_CLOEXEC);
+        let score = libc::open(
+            c"/proc/self/oom_score_adj".as_ptr(),
+            libc::O_WRONLY | libc::O_CLOEXEC,
+        );
         if score >= 0 {
             libc::write(score, c"0".as_ptr().cast(), 1);
         }
-        libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC);
+        libc::syscall(
+            libc::SYS_close_range,
+            3,
+            libc::c_uint::MAX,
+            libc::CLOSE_RANGE_CLOEXEC,
+        );
     }
 }
 
@@ -228,7 +282,8 @@ pub fn set_fs_ids(uid: u32, gid: u32) {
 /// Sets the supplementary groups of this thread only (glibc's `setgroups` would set all threads').
 pub fn set_thread_groups(groups: &[u32]) -> Sys<()> {
     // SAFETY: `groups` is a valid array of `len` gid_t for the time of the call.
-    check_long(unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) }).map(drop)
+    check_long(unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) })
+        .map(drop)
 }
 
 /// Path through which an O_PATH descriptor can be given to calls that take paths.
@@ -244,27 +299,47 @@ fn proc_path(fd: BorrowedFd<'_>) -> [u8; 32] {
 pub fn get_xattr(fd: BorrowedFd<'_>, name: &CStr, value: &mut [u8]) -> Sys<usize> {
     let path = proc_path(fd);
     // SAFETY: `path` and `name` are NUL-terminated, `value` is writable for its length.
-    check_size(unsafe { libc::getxattr(path.as_ptr().cast(), name.as_ptr(), value.as_mut_ptr().cast(), value.len()) })
+    check_size(unsafe {
+        libc::getxattr(
+            path.as_ptr().cast(),
+            name.as_ptr(),
+            value.as_mut_ptr().cast(),
+            value.len(),
+        )
+    })
 }
 
 /// Lists the extended attributes of any kind of object.
 pub fn list_xattr(fd: BorrowedFd<'_>, names: &mut [u8]) -> Sys<usize> {
     // SAFETY: `names` is writable for its length.
-    match check_size(unsafe { libc::flistxattr(fd.as_raw_fd(), names.as_mut_ptr().cast(), names.len()) }) {
+    match check_size(unsafe {
+        libc::flistxattr(fd.as_raw_fd(), names.as_mut_ptr().cast(), names.len())
+    }) {
         // An O_PATH descriptor: a path is the longer way.
         Err(Errno::BADF) => {}
         other => return other,
     }
     let path = proc_path(fd);
     // SAFETY: `path` is NUL-terminated, `names` is writable for its length.
-    check_size(unsafe { libc::listxattr(path.as_ptr().cast(), names.as_mut_ptr().cast(), names.len()) })
+    check_size(unsafe {
+        libc::listxattr(path.as_ptr().cast(), names.as_mut_ptr().cast(), names.len())
+    })
 }
 
 /// Sets an extended attribute; `flags` as in setxattr(2).
 pub fn set_xattr(fd: BorrowedFd<'_>, name: &CStr, value: &[u8], flags: i32) -> Sys<()> {
     let path = proc_path(fd);
     // SAFETY: `path` and `name` are NUL-terminated, `value` is readable for its length.
-    check(unsafe { libc::setxattr(path.as_ptr().cast(), name.as_ptr(), value.as_ptr().cast(), value.len(), flags) }).map(drop)
+    check(unsafe {
+        libc::setxattr(
+            path.as_ptr().cast(),
+            name.as_ptr(),
+            value.as_ptr().cast(),
+            value.len(),
+            flags,
+        )
+    })
+    .map(drop)
 }
 
 /// Removes an extended attribute.
@@ -311,7 +386,8 @@ pub fn inode_flags(fd: BorrowedFd<'_>, call: u32, data: &mut [u8]) -> Sys<()> {
         return Err(Errno::INVAL);
     }
     // SAFETY: each of the four calls reads or writes at most `needed` bytes at the pointer.
-    check(unsafe { libc::ioctl(fd.as_raw_fd(), libc::Ioctl::from(call), data.as_mut_ptr()) }).map(drop)
+    check(unsafe { libc::ioctl(fd.as_raw_fd(), libc::Ioctl::from(call), data.as_mut_ptr()) })
+        .map(drop)
 }
 
 /// `SEEK_DATA`/`SEEK_HOLE` on a descriptor that others may use: the offset of the descriptor is not used by us.
@@ -358,7 +434,10 @@ pub fn next_hole(live: impl AsFd, at: u64) -> Sys<u64> {
 
 /// Raw fallocate(2): rustix knows fewer mode bits than kernels do.
 pub fn fallocate(fd: BorrowedFd<'_>, mode: i32, offset: u64, length: u64) -> Sys<()> {
-    let (offset, length) = (i64::try_from(offset).map_err(|_| Errno::FBIG)?, i64::try_from(length).map_err(|_| Errno::FBIG)?);
+    let (offset, length) = (
+        i64::try_from(offset).map_err(|_| Errno::FBIG)?,
+        i64::try_from(length).map_err(|_| Errno::FBIG)?,
+    );
     // SAFETY: touches no memory.
     check(unsafe { libc::fallocate(fd.as_raw_fd(), mode, offset, length) }).map(drop)
 }
@@ -372,7 +451,15 @@ pub fn syncfs(fd: impl AsFd) -> Sys<()> {
 /// Has the disk begin with what is dirty in the first `length` bytes of a file. Promises nothing, and takes no error away from a later flush.
 pub fn start_writeback(fd: impl AsFd, length: u64) -> Sys<()> {
     // SAFETY: touches no memory.
-    check(unsafe { libc::sync_file_range(fd.as_fd().as_raw_fd(), 0, length as i64, libc::SYNC_FILE_RANGE_WRITE) }).map(drop)
+    check(unsafe {
+        libc::sync_file_range(
+            fd.as_fd().as_raw_fd(),
+            0,
+            length as i64,
+            libc::SYNC_FILE_RANGE_WRITE,
+        )
+    })
+    .map(drop)
 }
 
 /// What [`mount_attributes`] makes of a mount.
@@ -387,7 +474,11 @@ pub struct MountAttributes {
 /// Changes the mount whose root `mount` is (also one that is attached nowhere).
 pub fn mount_attributes(mount: BorrowedFd<'_>, want: MountAttributes) -> io::Result<()> {
     let attributes = libc::mount_attr {
-        attr_set: if want.read_only { libc::MOUNT_ATTR_RDONLY } else { 0 },
+        attr_set: if want.read_only {
+            libc::MOUNT_ATTR_RDONLY
+        } else {
+            0
+        },
         attr_clr: 0,
         propagation: if want.private { libc::MS_PRIVATE } else { 0 },
         userns_fd: 0,
@@ -404,13 +495,19 @@ pub fn mount_attributes(mount: BorrowedFd<'_>, want: MountAttributes) -> io::Res
             size_of::<libc::mount_attr>(),
         )
     };
-    if outcome == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if outcome == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 /// The waits of this thread may end so much later than they are due: the kernel ends those of many threads at once, and a host
 /// with a hundred engines is woken less often.
 pub fn patient(slack: std::time::Duration) {
-    let nanoseconds = u64::try_from(slack.as_nanos()).ok().and_then(std::num::NonZeroU64::new);
+    let nanoseconds = u64::try_from(slack.as_nanos())
+        .ok()
+        .and_then(std::num::NonZeroU64::new);
     // Without it all works as well.
     let _ = rustix::thread::set_current_timer_slack(nanoseconds);
 }
@@ -432,13 +529,25 @@ pub fn tcp_flow(stream: &std::net::TcpStream) -> Sys<Flow> {
     let mut info = [0_u8; 128];
     let mut len = info.len() as libc::socklen_t;
     // SAFETY: the kernel writes at most `len` bytes into `info`, and both outlive the call.
-    let ret = unsafe { libc::getsockopt(stream.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_INFO, info.as_mut_ptr().cast(), &raw mut len) };
+    let ret = unsafe {
+        libc::getsockopt(
+            stream.as_raw_fd(),
+            libc::IPPROTO_TCP,
+            libc::TCP_INFO,
+            info.as_mut_ptr().cast(),
+            &raw mut len,
+        )
+    };
     check(ret)?;
     if len as usize != info.len() {
         return Err(Errno::NOSYS);
     }
     let arrived = u64::from_ne_bytes(info[120..].try_into().expect("eight bytes"));
-    Ok(Flow { arrived, on_way: info[24..28] != [0; 4], repeated: info[2] })
+    Ok(Flow {
+        arrived,
+        on_way: info[24..28] != [0; 4],
+        repeated: info[2],
+    })
 }
 
 /// Ends this process without running anything more, whatever its other threads hold.
@@ -459,7 +568,8 @@ pub struct SharedCounters {
 /// Memory for `count` of them. What is written to the descriptor by mistake is refused.
 pub fn make_counters(count: usize) -> Sys<OwnedFd> {
     use rustix::fs::{MemfdFlags, SealFlags};
-    let memory = rustix::fs::memfd_create("counters", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
+    let memory =
+        rustix::fs::memfd_create("counters", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
     rustix::io::write(&memory, &vec![0; count * size_of::<SharedCounters>()])?;
     rustix::fs::fcntl_add_seals(&memory, SealFlags::SHRINK | SealFlags::GROW)?;
     Ok(memory)
@@ -477,7 +587,14 @@ pub fn map_counters(memory: BorrowedFd<'_>, count: usize) -> Sys<&'static [Share
     // SAFETY: a new mapping where the kernel likes, aligned to a page and never unmapped. The seal keeps all of it backed. Atomics take
     // any bits, and may be changed by others behind a shared reference.
     unsafe {
-        let start = mmap(std::ptr::null_mut(), length, ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED, memory, 0)?;
+        let start = mmap(
+            std::ptr::null_mut(),
+            length,
+            ProtFlags::READ | ProtFlags::WRITE,
+            MapFlags::SHARED,
+            memory,
+            0,
+        )?;
         Ok(std::slice::from_raw_parts(start.cast(), count))
     }
 }
@@ -491,7 +608,11 @@ pub fn in_private_mounts<T: Send>(test: impl FnOnce() -> T + Send) -> T {
         // SAFETY: NEWNS takes no descriptors away; the thread gets its own working directory and
         // root, which nothing in these tests shares.
         unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.expect("these tests run as root");
-        mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).expect("private mounts");
+        mount_change(
+            "/",
+            MountPropagationFlags::PRIVATE | MountPropagationFlags::REC,
+        )
+        .expect("private mounts");
         test()
     };
     std::thread::scope(|scope| match scope.spawn(run).join() {
@@ -503,9 +624,24 @@ pub fn in_private_mounts<T: Send>(test: impl FnOnce() -> T + Send) -> T {
 /// A mount like an engine's, which never answers; dead once the file is closed.
 #[cfg(test)]
 pub fn silent_engine(at: &std::path::Path) -> std::fs::File {
-    let device = std::fs::File::options().read(true).write(true).open("/dev/fuse").unwrap();
-    let options = CString::new(format!("fd={},rootmode=40000,user_id=0,group_id=0", device.as_raw_fd())).unwrap();
-    rustix::mount::mount("understudy", at, "fuse.understudy", rustix::mount::MountFlags::empty(), options.as_c_str()).unwrap();
+    let device = std::fs::File::options()
+        .read(true)
+        .write(true)
+        .open("/dev/fuse")
+        .unwrap();
+    let options = CString::new(format!(
+        "fd={},rootmode=40000,user_id=0,group_id=0",
+        device.as_raw_fd()
+    ))
+    .unwrap();
+    rustix::mount::mount(
+        "understudy",
+        at,
+        "fuse.understudy",
+        rustix::mount::MountFlags::empty(),
+        options.as_c_str(),
+    )
+    .unwrap();
     device
 }
 
@@ -532,17 +668,31 @@ mod tests {
         std::fs::write(temp.path().join("file"), "content").unwrap();
         in_private_mounts(|| {
             let tree = PrivateTree::open(temp.path()).unwrap();
-            rustix::mount::mount("none", temp.path(), "tmpfs", rustix::mount::MountFlags::empty(), None).unwrap();
+            rustix::mount::mount(
+                "none",
+                temp.path(),
+                "tmpfs",
+                rustix::mount::MountFlags::empty(),
+                None,
+            )
+            .unwrap();
             let root = tree.as_fd().as_raw_fd();
-            let mut handle = Handle { bytes: HANDLE_BYTES as libc::c_uint, kind: 0, handle: [0; HANDLE_BYTES] };
+            let mut handle = Handle {
+                bytes: HANDLE_BYTES as libc::c_uint,
+                kind: 0,
+                handle: [0; HANDLE_BYTES],
+            };
             let place = (&raw mut handle).cast::<libc::file_handle>();
             let mut mount = 0;
             // SAFETY: `handle` has the layout of file_handle followed by as many bytes as it says;
             // the name is NUL-terminated and all of them live across the call.
-            let named = unsafe { libc::name_to_handle_at(root, c"file".as_ptr(), place, &raw mut mount, 0) };
+            let named = unsafe {
+                libc::name_to_handle_at(root, c"file".as_ptr(), place, &raw mut mount, 0)
+            };
             assert_eq!(named, 0, "{}", io::Error::last_os_error());
             // SAFETY: as above; the kernel filled the handle in.
-            let opened = unsafe { libc::open_by_handle_at(root, place, libc::O_RDWR | libc::O_CLOEXEC) };
+            let opened =
+                unsafe { libc::open_by_handle_at(root, place, libc::O_RDWR | libc::O_CLOEXEC) };
             assert!(opened >= 0, "{}", io::Error::last_os_error());
             // SAFETY: the kernel just made this descriptor, and nothing else owns it.
             let mut file = unsafe { std::fs::File::from_raw_fd(opened) };
@@ -566,7 +716,9 @@ mod tests {
                     for round in 0..20_000 {
                         let path = temp.path().join(format!("{worker}-{round}"));
                         std::fs::write(&path, "").unwrap();
-                        let name = std::ffi::CString::new(path.file_name().unwrap().as_encoded_bytes()).unwrap();
+                        let name =
+                            std::ffi::CString::new(path.file_name().unwrap().as_encoded_bytes())
+                                .unwrap();
                         let handle = name_to_handle(root.as_fd(), &name).unwrap();
                         std::fs::remove_file(&path).unwrap();
                         *last.lock().unwrap() = Some(handle);
@@ -575,7 +727,9 @@ mod tests {
                 });
             }
             while !over.load(std::sync::atomic::Ordering::SeqCst) {
-                let Some(handle) = last.lock().unwrap().clone() else { continue };
+                let Some(handle) = last.lock().unwrap().clone() else {
+                    continue;
+                };
                 match open_by_handle(root.as_fd(), &handle, libc::O_RDWR) {
                     Ok(_) | Err(Errno::STALE) => {}
                     Err(other) => panic!("{other}"),

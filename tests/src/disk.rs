@@ -43,16 +43,28 @@ impl Disk {
     pub fn new(host: &Host, kind: &str, megabytes: u64) -> Disk {
         let [memory, shelf, at] = ["memory", "shelf", "disk"].map(|name| host.dir.join(name));
         run(host, words!["mkdir", &memory, &shelf, &at]);
-        run(host, words!["mount", "-t", "tmpfs", "-o", "size=100%", "shelf", &memory]);
+        run(
+            host,
+            words!["mount", "-t", "tmpfs", "-o", "size=100%", "shelf", &memory],
+        );
         let image = memory.join("shelf.img");
         run(host, words!["truncate", "-s", &format!("{SHELF}M"), &image]);
         run(host, words!["mkfs.xfs", "-q", "-m", "reflink=1", &image]);
         run(host, words!["mount", "-o", "loop", &image, &shelf]);
         let current = shelf.join("0.img");
-        run(host, words!["truncate", "-s", &format!("{megabytes}M"), &current]);
+        run(
+            host,
+            words!["truncate", "-s", &format!("{megabytes}M"), &current],
+        );
         let force = if kind == "ext4" { "-F" } else { "-f" };
         run(host, words![&format!("mkfs.{kind}"), "-q", force, &current]);
-        let disk = Disk { kind: kind.to_owned(), shelf, at, images: 1, current };
+        let disk = Disk {
+            kind: kind.to_owned(),
+            shelf,
+            at,
+            images: 1,
+            current,
+        };
         disk.mount(host);
         disk
     }
@@ -64,8 +76,15 @@ impl Disk {
 
     fn mount(&self, host: &Host) {
         // The old one may still be there for a moment, with the same identity.
-        let options = if self.kind == "xfs" { "loop,nouuid" } else { "loop" };
-        run(host, words!["mount", "-o", options, &self.current, &self.at]);
+        let options = if self.kind == "xfs" {
+            "loop,nouuid"
+        } else {
+            "loop"
+        };
+        run(
+            host,
+            words!["mount", "-o", options, &self.current, &self.at],
+        );
     }
 
     /// What a power cut would leave now. Nothing that was acknowledged after this counts.

@@ -24,7 +24,12 @@ pub enum Said {
     /// `ready`
     Ready,
     /// A state line.
-    State { state: String, data: String, reason: String, reason_code: String },
+    State {
+        state: String,
+        data: String,
+        reason: String,
+        reason_code: String,
+    },
     /// Anything else.
     Other(String),
 }
@@ -32,13 +37,18 @@ pub enum Said {
 impl Said {
     /// What a line says.
     pub(crate) fn parse(line: &str) -> Said {
-        let Ok(value) = serde_json::from_str::<Value>(line) else { return Said::Other(line.to_owned()) };
+        let Ok(value) = serde_json::from_str::<Value>(line) else {
+            return Said::Other(line.to_owned());
+        };
         let word = |key: &str| value[key].as_str().unwrap_or_default().to_owned();
         match word("event").as_str() {
             "ready" if value["schema"] == 1 => Said::Ready,
-            "state" if value["schema"] == 1 => {
-                Said::State { state: word("state"), data: word("data"), reason: word("reason"), reason_code: word("reason_code") }
-            }
+            "state" if value["schema"] == 1 => Said::State {
+                state: word("state"),
+                data: word("data"),
+                reason: word("reason"),
+                reason_code: word("reason_code"),
+            },
             _ => Said::Other(line.to_owned()),
         }
     }
@@ -78,7 +88,11 @@ pub struct Engine {
 
 /// A log on a disk without room.
 pub fn full_disk() -> Stdio {
-    File::options().write(true).open("/dev/full").expect("there is /dev/full").into()
+    File::options()
+        .write(true)
+        .open("/dev/full")
+        .expect("there is /dev/full")
+        .into()
 }
 
 /// A log whose reader is gone.
@@ -93,7 +107,10 @@ pub fn command(host: &Host) -> Command {
 
 /// The same under a wrapper such as `prlimit --nofile=256`, which must end in exec.
 fn command_under(host: &Host, wrapper: &[String]) -> Command {
-    let mut words = wrapper.iter().map(OsString::from).chain([understudy().as_os_str().to_owned()]);
+    let mut words = wrapper
+        .iter()
+        .map(OsString::from)
+        .chain([understudy().as_os_str().to_owned()]);
     let mut command = host.command(words.next().expect("at least the binary"));
     command.args(words).env("NO_COLOR", "1");
     for place in ["state", "run", "config"] {
@@ -116,13 +133,23 @@ impl Start {
         command.arg(verb).arg("--json");
         let name = format!("{}-{verb}", host.name);
         let log = host.dir.with_file_name(format!("{name}.log"));
-        Start { command, errors: None, name, log }
+        Start {
+            command,
+            errors: None,
+            name,
+            log,
+        }
     }
 
     /// Any program on `host`; `name` is that of its log.
     pub fn program(host: &Host, program: &str, name: &str) -> Start {
         let log = host.dir.with_file_name(format!("{name}.log"));
-        Start { command: host.command(program), errors: None, name: name.to_owned(), log }
+        Start {
+            command: host.command(program),
+            errors: None,
+            name: name.to_owned(),
+            log,
+        }
     }
 
     /// The same under a wrapper, for example one that sets limits.
@@ -131,7 +158,12 @@ impl Start {
         command.arg(verb).arg(dir).arg("--json");
         let name = format!("{}-{verb}", host.name);
         let log = host.dir.with_file_name(format!("{name}.log"));
-        Start { command, errors: None, name, log }
+        Start {
+            command,
+            errors: None,
+            name,
+            log,
+        }
     }
 
     /// Adds words to the command line.
@@ -154,15 +186,37 @@ impl Start {
 
     /// Starts it.
     pub fn spawn(mut self) -> Engine {
-        let log = File::options().create(true).append(true).open(&self.log).expect("open the log");
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(&self.log)
+            .expect("open the log");
         let errors = self.errors.unwrap_or_else(|| log.into());
-        let mut child = self.command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors).spawn().expect("run nsenter");
+        let mut child = self
+            .command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(errors)
+            .spawn()
+            .expect("run nsenter");
         let heard = Arc::new((Mutex::new(Heard::default()), Condvar::new()));
         let stdout = child.stdout.take().expect("stdout is piped");
-        listen(stdout, heard.clone(), format!("{}.said.log", self.log.display()));
-        let pid = wait_for(PATIENCE, || only_child(child.id()).or_else(|| ended(&mut child)));
+        listen(
+            stdout,
+            heard.clone(),
+            format!("{}.said.log", self.log.display()),
+        );
+        let pid = wait_for(PATIENCE, || {
+            only_child(child.id()).or_else(|| ended(&mut child))
+        });
         let pid = pid.expect("nsenter forks");
-        Engine { child, pid, heard, log: self.log, name: self.name }
+        Engine {
+            child,
+            pid,
+            heard,
+            log: self.log,
+            name: self.name,
+        }
     }
 }
 
@@ -172,12 +226,21 @@ fn ended(child: &mut Child) -> Option<i32> {
 }
 
 fn listen(stdout: ChildStdout, heard: Arc<(Mutex<Heard>, Condvar)>, copy: String) {
-    let mut copy = File::options().create(true).append(true).open(copy).expect("open the copy of stdout");
+    let mut copy = File::options()
+        .create(true)
+        .append(true)
+        .open(copy)
+        .expect("open the copy of stdout");
     std::thread::spawn(move || {
         for line in BufReader::new(stdout).lines().map_while(Result::ok) {
             // A copy for humans only.
             let _ = std::io::Write::write_all(&mut copy, format!("{line}\n").as_bytes());
-            heard.0.lock().expect("no panic under this lock").lines.push(Said::parse(&line));
+            heard
+                .0
+                .lock()
+                .expect("no panic under this lock")
+                .lines
+                .push(Said::parse(&line));
             heard.1.notify_all();
         }
         heard.0.lock().expect("no panic under this lock").closed = true;
@@ -188,7 +251,12 @@ fn listen(stdout: ChildStdout, heard: Arc<(Mutex<Heard>, Condvar)>, copy: String
 impl Engine {
     /// Lines so far; a later `wait_since` looks only at what comes after.
     pub fn mark(&self) -> usize {
-        self.heard.0.lock().expect("no panic under this lock").lines.len()
+        self.heard
+            .0
+            .lock()
+            .expect("no panic under this lock")
+            .lines
+            .len()
     }
 
     /// Everything said since `mark`.
@@ -197,7 +265,13 @@ impl Engine {
     }
 
     /// Waits for a line after `mark` that fits.
-    pub fn wait_since(&self, mark: usize, what: &str, limit: Duration, fits: impl Fn(&Said) -> bool) -> Said {
+    pub fn wait_since(
+        &self,
+        mark: usize,
+        what: &str,
+        limit: Duration,
+        fits: impl Fn(&Said) -> bool,
+    ) -> Said {
         let (lock, changed) = &*self.heard;
         let end = Instant::now() + limit;
         let mut heard = lock.lock().expect("no panic under this lock");
@@ -208,11 +282,22 @@ impl Engine {
             let left = end.saturating_duration_since(Instant::now());
             if heard.closed || left.is_zero() {
                 let lines = heard.lines[mark..].to_vec();
-                let why = if heard.closed { "it ended".to_owned() } else { format!("within {limit:?}") };
+                let why = if heard.closed {
+                    "it ended".to_owned()
+                } else {
+                    format!("within {limit:?}")
+                };
                 drop(heard);
-                panic!("{}: no {what} ({why}); it said {lines:?}; stderr: {}", self.name, self.stderr());
+                panic!(
+                    "{}: no {what} ({why}); it said {lines:?}; stderr: {}",
+                    self.name,
+                    self.stderr()
+                );
             }
-            heard = changed.wait_timeout(heard, left).expect("no panic under this lock").0;
+            heard = changed
+                .wait_timeout(heard, left)
+                .expect("no panic under this lock")
+                .0;
         }
     }
 
@@ -228,19 +313,37 @@ impl Engine {
         let end = Instant::now() + PATIENCE;
         let mut heard = lock.lock().expect("no panic under this lock");
         loop {
-            let since = heard.lines.iter().position(|said| *said == Said::Ready).unwrap_or(0);
-            let last = heard.lines[since..].iter().rev().find(|said| matches!(said, Said::State { .. }));
+            let since = heard
+                .lines
+                .iter()
+                .position(|said| *said == Said::Ready)
+                .unwrap_or(0);
+            let last = heard.lines[since..]
+                .iter()
+                .rev()
+                .find(|said| matches!(said, Said::State { .. }));
             match last {
-                Some(said @ Said::State { state: s, data: d, .. }) if s == state && d == data => return said.clone(),
+                Some(
+                    said @ Said::State {
+                        state: s, data: d, ..
+                    },
+                ) if s == state && d == data => return said.clone(),
                 _ => {}
             }
             let left = end.saturating_duration_since(Instant::now());
             if heard.closed || left.is_zero() {
                 let lines = heard.lines.clone();
                 drop(heard);
-                panic!("{}: never {state} {data}; it said {lines:?}; stderr: {}", self.name, self.stderr());
+                panic!(
+                    "{}: never {state} {data}; it said {lines:?}; stderr: {}",
+                    self.name,
+                    self.stderr()
+                );
             }
-            heard = changed.wait_timeout(heard, left).expect("no panic under this lock").0;
+            heard = changed
+                .wait_timeout(heard, left)
+                .expect("no panic under this lock")
+                .0;
         }
     }
 
@@ -258,14 +361,26 @@ impl Engine {
     pub fn freeze(&self) {
         self.signal(Signal::STOP);
         let stat = format!("/proc/{}/stat", self.pid);
-        let stopped = || fs::read_to_string(&stat).ok().filter(|text| text.rsplit(')').next().is_some_and(|rest| rest.starts_with(" T")));
-        assert!(wait_for(PATIENCE, stopped).is_some(), "{}: SIGSTOP has no effect", self.name);
+        let stopped = || {
+            fs::read_to_string(&stat).ok().filter(|text| {
+                text.rsplit(')')
+                    .next()
+                    .is_some_and(|rest| rest.starts_with(" T"))
+            })
+        };
+        assert!(
+            wait_for(PATIENCE, stopped).is_some(),
+            "{}: SIGSTOP has no effect",
+            self.name
+        );
     }
 
     /// A signal that must arrive: a scenario whose signals go nowhere waits for its deadline.
     fn signal(&self, signal: Signal) {
-        let pid = Pid::from_raw(self.pid).unwrap_or_else(|| panic!("{}: its process is not known", self.name));
-        kill_process(pid, signal).unwrap_or_else(|why| panic!("{}: no {signal:?}: {why}", self.name));
+        let pid = Pid::from_raw(self.pid)
+            .unwrap_or_else(|| panic!("{}: its process is not known", self.name));
+        kill_process(pid, signal)
+            .unwrap_or_else(|why| panic!("{}: no {signal:?}: {why}", self.name));
     }
 
     /// SIGCONT. nsenter stops itself along with its child and must be woken too.
@@ -292,15 +407,30 @@ impl Engine {
     pub fn stop(&mut self) {
         self.signal(Signal::TERM);
         let status = self.wait_exit(PATIENCE);
-        assert!(status.success(), "{}: {status} after SIGTERM: {}", self.name, self.stderr());
+        assert!(
+            status.success(),
+            "{}: {status} after SIGTERM: {}",
+            self.name,
+            self.stderr()
+        );
     }
 
     /// Waits for the process to end by itself.
     pub fn wait_exit(&mut self, limit: Duration) -> ExitStatus {
         let status = wait_for(limit, || self.child.try_wait().expect("wait for a child"));
-        let threads = if status.is_some() { String::new() } else { threads(self.pid) };
+        let threads = if status.is_some() {
+            String::new()
+        } else {
+            threads(self.pid)
+        };
         self.pid = if status.is_some() { 0 } else { self.pid };
-        status.unwrap_or_else(|| panic!("{}: still running after {limit:?}; its threads: {threads}; stderr: {}", self.name, self.stderr()))
+        status.unwrap_or_else(|| {
+            panic!(
+                "{}: still running after {limit:?}; its threads: {threads}; stderr: {}",
+                self.name,
+                self.stderr()
+            )
+        })
     }
 
     /// True while the process runs.
@@ -313,26 +443,56 @@ impl Engine {
     pub fn must_refuse(mut self, words: &[&str]) {
         let status = self.wait_exit(PATIENCE);
         let stderr = self.stderr();
-        assert_eq!(status.code(), Some(3), "{}: {status}; stderr: {stderr}", self.name);
-        assert!(!self.said_since(0).contains(&Said::Ready), "{}: was ready before it refused", self.name);
+        assert_eq!(
+            status.code(),
+            Some(3),
+            "{}: {status}; stderr: {stderr}",
+            self.name
+        );
+        assert!(
+            !self.said_since(0).contains(&Said::Ready),
+            "{}: was ready before it refused",
+            self.name
+        );
         let last = stderr.lines().last().unwrap_or_default().to_lowercase();
         for word in words {
-            assert!(last.contains(&word.to_lowercase()), "{}: `{word}` is not in: {stderr}", self.name);
+            assert!(
+                last.contains(&word.to_lowercase()),
+                "{}: `{word}` is not in: {stderr}",
+                self.name
+            );
         }
     }
 
     /// The engine must tell, in a state's reason or on standard error, why it does not replicate;
     /// it may end with exit code 3 or go on waiting. One of `words` has to be there.
     pub fn must_explain(&mut self, words: &[&str]) {
-        let fits = |text: &str| words.iter().any(|word| text.to_lowercase().contains(&word.to_lowercase()));
+        let fits = |text: &str| {
+            words
+                .iter()
+                .any(|word| text.to_lowercase().contains(&word.to_lowercase()))
+        };
         let told = wait_for(PATIENCE, || {
             let said = self.said_since(0);
-            let reason = said.iter().any(|said| matches!(said, Said::State { reason, .. } if fits(reason)));
+            let reason = said
+                .iter()
+                .any(|said| matches!(said, Said::State { reason, .. } if fits(reason)));
             (reason || fits(&self.stderr())).then_some(())
         });
         let said = self.said_since(0);
-        assert!(told.is_some(), "{}: none of {words:?} in {said:?} {}", self.name, self.stderr());
-        assert!(!said.iter().any(|s| s.is_state("PRIM") || s.is_state("SECOND")), "{}: replicates: {said:?}", self.name);
+        assert!(
+            told.is_some(),
+            "{}: none of {words:?} in {said:?} {}",
+            self.name,
+            self.stderr()
+        );
+        assert!(
+            !said
+                .iter()
+                .any(|s| s.is_state("PRIM") || s.is_state("SECOND")),
+            "{}: replicates: {said:?}",
+            self.name
+        );
         if let Some(status) = self.child.try_wait().expect("wait for a child") {
             assert_eq!(status.code(), Some(3), "{}: {status}", self.name);
         }
@@ -349,11 +509,23 @@ impl Drop for Engine {
 
 /// What the threads of a process wait for in the kernel: why it does not end.
 fn threads(pid: i32) -> String {
-    let tasks = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let tasks = fs::read_dir(format!("/proc/{pid}/task"))
+        .into_iter()
+        .flatten()
+        .flatten();
     let of = |task: fs::DirEntry| {
         let read = |file: &str| fs::read_to_string(task.path().join(file)).unwrap_or_default();
-        let frames: Vec<String> = read("stack").lines().take(6).map(|line| line.trim_start_matches("[<0>] ").to_owned()).collect();
-        format!("\n  {} ({}): {}", read("comm").trim(), read("syscall").split(' ').next().unwrap_or_default().trim(), frames.join(" < "))
+        let frames: Vec<String> = read("stack")
+            .lines()
+            .take(6)
+            .map(|line| line.trim_start_matches("[<0>] ").to_owned())
+            .collect();
+        format!(
+            "\n  {} ({}): {}",
+            read("comm").trim(),
+            read("syscall").split(' ').next().unwrap_or_default().trim(),
+            frames.join(" < ")
+        )
     };
     tasks.map(of).collect()
 }

@@ -9,19 +9,35 @@ use std::process::Command;
 /// Copies everything below `from`, as it is, to a new directory.
 pub fn copy_tree(from: &Path, to: &Path) {
     fs::create_dir(to).expect("create the copy");
-    let copied = Command::new("cp").args(["-a", "--sparse=always"]).arg(from.join(".")).arg(to).status();
+    let copied = Command::new("cp")
+        .args(["-a", "--sparse=always"])
+        .arg(from.join("."))
+        .arg(to)
+        .status();
     assert!(copied.expect("run cp").success());
 }
 
 /// Fills `root` with one of everything that is to be kept.
 pub fn varied_tree(root: &Path) {
-    let write = |name: &str, content: &[u8]| fs::write(root.join(name), content).expect("write a file");
+    let write =
+        |name: &str, content: &[u8]| fs::write(root.join(name), content).expect("write a file");
     fs::create_dir_all(root.join("deep/er")).expect("create directories");
     fs::create_dir(root.join("empty")).expect("create a directory");
-    for name in ["plain", "deep/er/file", "xattr", "acl", "link-a", "name with blanks\nand a newline"] {
+    for name in [
+        "plain",
+        "deep/er/file",
+        "xattr",
+        "acl",
+        "link-a",
+        "name with blanks\nand a newline",
+    ] {
         write(name, name.as_bytes());
     }
-    fs::write(root.join(std::ffi::OsStr::from_bytes(b"not \xff utf-8")), "x").expect("write a file");
+    fs::write(
+        root.join(std::ffi::OsStr::from_bytes(b"not \xff utf-8")),
+        "x",
+    )
+    .expect("write a file");
     write(&"n".repeat(255), b"long name");
     write("big", &pattern(1 << 20));
     fs::hard_link(root.join("link-a"), root.join("link-b")).expect("link");
@@ -34,9 +50,21 @@ pub fn varied_tree(root: &Path) {
     let at = |name: &str| root.join(name).into_os_string();
     run("mkfifo", [at("fifo")]);
     run("mknod", [at("null"), "c".into(), "1".into(), "3".into()]);
-    run("setfattr", ["-n".into(), "user.one".into(), "-v".into(), "1".into(), at("xattr")]);
+    run(
+        "setfattr",
+        [
+            "-n".into(),
+            "user.one".into(),
+            "-v".into(),
+            "1".into(),
+            at("xattr"),
+        ],
+    );
     run("setfacl", ["-m".into(), "u:77:r,g:88:rw".into(), at("acl")]);
-    run("setfacl", ["-d".into(), "-m".into(), "u:77:rwx".into(), at("deep")]);
+    run(
+        "setfacl",
+        ["-d".into(), "-m".into(), "u:77:rwx".into(), at("deep")],
+    );
 }
 
 /// A file of `size` bytes with data in its first 4 KiB and in its middle only.
@@ -54,5 +82,8 @@ pub fn pattern(size: usize) -> Vec<u8> {
 
 fn run(program: &str, words: impl IntoIterator<Item = std::ffi::OsString>) {
     let status = Command::new(program).args(words).status();
-    assert!(status.is_ok_and(|s| s.success()), "{program} failed: were the packages of tests/setup installed?");
+    assert!(
+        status.is_ok_and(|s| s.success()),
+        "{program} failed: were the packages of tests/setup installed?"
+    );
 }

@@ -5,8 +5,12 @@
 /// Does what `words` say until it ends; false if that is nothing a hand does.
 pub fn run(words: &[&str]) -> bool {
     match *words {
-        ["init", name] => testbed::host::first_process(name, false).expect("be a host's first process"),
-        ["till", address, ref roots @ ..] if !roots.is_empty() => crate::cluster::till::serve(roots, address),
+        ["init", name] => {
+            testbed::host::first_process(name, false).expect("be a host's first process")
+        }
+        ["till", address, ref roots @ ..] if !roots.is_empty() => {
+            crate::cluster::till::serve(roots, address)
+        }
         ["act"] => crate::model::act::serve(),
         ["machine"] => crate::machines::inside::serve(),
         _ => return false,

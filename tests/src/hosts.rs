@@ -38,20 +38,39 @@ impl Lab {
     pub fn host(self: &Arc<Lab>, name: &str) -> Host {
         let dir = self.dir.join(name);
         fs::create_dir_all(&dir).expect("create the host's directory");
-        let log = fs::File::create(self.dir.join(format!("{name}-host.log"))).expect("create the host's log");
+        let log = fs::File::create(self.dir.join(format!("{name}-host.log")))
+            .expect("create the host's log");
         let full = format!("us-{}-{name}", short(&self.id));
-        let inner = testbed::host::Host::start(|first| first.arg(hand()).args(["init", &full]).stderr(log)).expect("start a host");
+        let inner =
+            testbed::host::Host::start(|first| first.arg(hand()).args(["init", &full]).stderr(log))
+                .expect("start a host");
         self.register(inner.pid());
-        Host { name: name.to_owned(), dir, lab: self.clone(), inner, nics: AtomicU8::new(0) }
+        Host {
+            name: name.to_owned(),
+            dir,
+            lab: self.clone(),
+            inner,
+            nics: AtomicU8::new(0),
+        }
     }
 
     /// Lays a cable between two hosts: network `10.77.N.0/24`, the first host is `.1`.
     pub fn link(&self, first: &Host, second: &Host) -> Link {
         let network = new_network();
         let ends = self.cable(first, second);
-        let link = Link { first: (ends[0], Ipv4Addr::new(10, 77, network, 1)), second: (ends[1], Ipv4Addr::new(10, 77, network, 2)) };
+        let link = Link {
+            first: (ends[0], Ipv4Addr::new(10, 77, network, 1)),
+            second: (ends[1], Ipv4Addr::new(10, 77, network, 2)),
+        };
         for (host, (number, address)) in [(first, link.first), (second, link.second)] {
-            host.run(["ip", "address", "add", &format!("{address}/24"), "dev", &nic(number)]);
+            host.run([
+                "ip",
+                "address",
+                "add",
+                &format!("{address}/24"),
+                "dev",
+                &nic(number),
+            ]);
             host.run(["ip", "link", "set", &nic(number), "up"]);
         }
         link
@@ -61,8 +80,23 @@ impl Lab {
     pub fn cable(&self, first: &Host, second: &Host) -> [u8; 2] {
         let ends = [first, second].map(|host| host.nics.fetch_add(1, Ordering::Relaxed));
         let status = Command::new("ip")
-            .args(["link", "add", "name", &nic(ends[0]), "netns", &first.inner.pid().to_string()])
-            .args(["type", "veth", "peer", "name", &nic(ends[1]), "netns", &second.inner.pid().to_string()])
+            .args([
+                "link",
+                "add",
+                "name",
+                &nic(ends[0]),
+                "netns",
+                &first.inner.pid().to_string(),
+            ])
+            .args([
+                "type",
+                "veth",
+                "peer",
+                "name",
+                &nic(ends[1]),
+                "netns",
+                &second.inner.pid().to_string(),
+            ])
             .status()
             .expect("run ip");
         assert!(status.success(), "no veth pair");
@@ -95,7 +129,11 @@ impl Host {
     pub fn try_run<S: AsRef<OsStr>>(&self, words: impl IntoIterator<Item = S>) -> Output {
         let mut words = words.into_iter();
         let program = words.next().expect("a command has a name");
-        self.command(program).args(words).stdin(Stdio::null()).output().expect("run nsenter")
+        self.command(program)
+            .args(words)
+            .stdin(Stdio::null())
+            .output()
+            .expect("run nsenter")
     }
 
     /// Runs a command that must succeed; gives its standard output.
@@ -104,14 +142,22 @@ impl Host {
         let output = self.try_run(&words);
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{}: {words:?}: {}\n{stdout}{stderr}", self.name, output.status);
+        assert!(
+            output.status.success(),
+            "{}: {words:?}: {}\n{stdout}{stderr}",
+            self.name,
+            output.status
+        );
         stdout
     }
 
     /// `path` as this host sees it, for the test process. Gone when the host is.
     pub fn view(&self, path: &Path) -> PathBuf {
         let relative = path.strip_prefix("/").expect("paths on hosts are absolute");
-        Path::new("/proc").join(self.inner.pid().to_string()).join("root").join(relative)
+        Path::new("/proc")
+            .join(self.inner.pid().to_string())
+            .join("root")
+            .join(relative)
     }
 
     /// Ends every process of the host at once, as a power cut does (what was written stays).
@@ -127,7 +173,10 @@ impl Host {
 
     /// True until the power is off.
     pub fn is_up(&self) -> bool {
-        Path::new("/proc").join(self.inner.pid().to_string()).join("root/proc").exists()
+        Path::new("/proc")
+            .join(self.inner.pid().to_string())
+            .join("root/proc")
+            .exists()
     }
 
     /// Drops everything that arrives on interface `number`: one direction of the link is cut.
@@ -151,7 +200,13 @@ impl Host {
 
     /// Pulls the plug of interface `number` (both sides notice), or puts it back.
     pub fn set_link(&self, number: u8, up: bool) {
-        self.run(["ip", "link", "set", &nic(number), if up { "up" } else { "down" }]);
+        self.run([
+            "ip",
+            "link",
+            "set",
+            &nic(number),
+            if up { "up" } else { "down" },
+        ]);
     }
 
     fn nft(&self, rules: &str) {
@@ -166,11 +221,26 @@ impl Host {
         let file = fs::File::create(&image).expect("create the image");
         file.set_len(megabytes << 20).expect("size the image");
         let tool = format!("mkfs.{kind}");
-        let quiet = if kind == "ext4" { ["-q", "-F"] } else { ["-q", "-f"] };
-        self.run([OsStr::new(&tool), OsStr::new(quiet[0]), OsStr::new(quiet[1]), image.as_os_str()]);
+        let quiet = if kind == "ext4" {
+            ["-q", "-F"]
+        } else {
+            ["-q", "-f"]
+        };
+        self.run([
+            OsStr::new(&tool),
+            OsStr::new(quiet[0]),
+            OsStr::new(quiet[1]),
+            image.as_os_str(),
+        ]);
         let at = self.dir.join(name);
         fs::create_dir_all(&at).expect("create the mount point");
-        self.run([OsStr::new("mount"), OsStr::new("-o"), OsStr::new("loop"), image.as_os_str(), at.as_os_str()]);
+        self.run([
+            OsStr::new("mount"),
+            OsStr::new("-o"),
+            OsStr::new("loop"),
+            image.as_os_str(),
+            at.as_os_str(),
+        ]);
         // The new file system is to be an empty directory.
         let _ = fs::remove_dir(self.view(&at).join("lost+found"));
         at

@@ -67,26 +67,44 @@ impl Lab {
     /// A fresh scratch directory.
     pub fn new(name: &str) -> Arc<Lab> {
         remove_leftovers();
-        let id = format!("{}-{}-{name}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        let id = format!(
+            "{}-{}-{name}",
+            std::process::id(),
+            NEXT.fetch_add(1, Ordering::Relaxed)
+        );
         let dir = base().join(&id);
         fs::create_dir_all(&dir).unwrap_or_else(|e| panic!("create {}: {e}", dir.display()));
-        Arc::new(Lab { id, dir, inits: Mutex::new(Vec::new()) })
+        Arc::new(Lab {
+            id,
+            dir,
+            inits: Mutex::new(Vec::new()),
+        })
     }
 
     /// Notes the first process of a host, so that the deadline can end it.
     pub(crate) fn register(&self, init: i32) {
-        self.inits.lock().expect("no panic under this lock").push(init);
+        self.inits
+            .lock()
+            .expect("no panic under this lock")
+            .push(init);
     }
 
     /// Forgets a host that has ended.
     pub(crate) fn forget(&self, init: i32) {
-        self.inits.lock().expect("no panic under this lock").retain(|&known| known != init);
+        self.inits
+            .lock()
+            .expect("no panic under this lock")
+            .retain(|&known| known != init);
     }
 
     /// Empties the scratch directory, for scenarios that begin again with new hosts.
     pub fn clear(&self) {
-        let Ok(entries) = fs::read_dir(&self.dir) else { return };
-        entries.flatten().for_each(|entry| remove_tree(&entry.path()));
+        let Ok(entries) = fs::read_dir(&self.dir) else {
+            return;
+        };
+        entries
+            .flatten()
+            .for_each(|entry| remove_tree(&entry.path()));
     }
 
     fn power_off(&self) {
@@ -98,7 +116,11 @@ impl Lab {
 
     /// The end of every log, on standard error.
     pub fn print_logs(&self) {
-        let below = fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path().join("run"));
+        let below = fs::read_dir(&self.dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path().join("run"));
         for directory in std::iter::once(self.dir.clone()).chain(below) {
             print_logs_in(&directory);
         }
@@ -114,11 +136,20 @@ impl Lab {
 }
 
 fn print_logs_in(directory: &Path) {
-    let Ok(entries) = fs::read_dir(directory) else { return };
-    for entry in entries.flatten().filter(|e| e.path().extension().is_some_and(|x| x == "log")) {
+    let Ok(entries) = fs::read_dir(directory) else {
+        return;
+    };
+    for entry in entries
+        .flatten()
+        .filter(|e| e.path().extension().is_some_and(|x| x == "log"))
+    {
         let text = fs::read(entry.path()).unwrap_or_default();
         let tail = &text[text.len().saturating_sub(LOG_TAIL)..];
-        eprintln!("--- {}\n{}", entry.path().display(), String::from_utf8_lossy(tail));
+        eprintln!(
+            "--- {}\n{}",
+            entry.path().display(),
+            String::from_utf8_lossy(tail)
+        );
     }
 }
 
@@ -133,7 +164,8 @@ impl Drop for Lab {
 
 /// Where scratch directories are made: a real disk, not memory.
 fn base() -> PathBuf {
-    std::env::var_os("UNDERSTUDY_TEST_DIR").map_or_else(|| PathBuf::from("/var/tmp/understudy-tests"), PathBuf::from)
+    std::env::var_os("UNDERSTUDY_TEST_DIR")
+        .map_or_else(|| PathBuf::from("/var/tmp/understudy-tests"), PathBuf::from)
 }
 
 /// Removes what test processes that no longer live have left. Their hosts ended with them: a
@@ -141,10 +173,16 @@ fn base() -> PathBuf {
 fn remove_leftovers() {
     static ONCE: OnceLock<()> = OnceLock::new();
     ONCE.get_or_init(|| {
-        let Ok(entries) = fs::read_dir(base()) else { return };
+        let Ok(entries) = fs::read_dir(base()) else {
+            return;
+        };
         for entry in entries.flatten() {
             let name = entry.file_name();
-            let owner = name.to_string_lossy().split('-').next().and_then(|pid| pid.parse::<u32>().ok());
+            let owner = name
+                .to_string_lossy()
+                .split('-')
+                .next()
+                .and_then(|pid| pid.parse::<u32>().ok());
             let alive = owner.is_none_or(|pid| Path::new(&format!("/proc/{pid}")).exists());
             if !alive {
                 remove_tree(&entry.path());
@@ -155,11 +193,23 @@ fn remove_leftovers() {
 
 /// `rm -rf`: unlike the standard library's it also removes paths longer than PATH_MAX.
 pub fn remove_tree(path: &Path) {
-    let status = Command::new("rm").arg("-rf").arg("--one-file-system").arg(path).stderr(Stdio::null()).status();
+    let status = Command::new("rm")
+        .arg("-rf")
+        .arg("--one-file-system")
+        .arg(path)
+        .stderr(Stdio::null())
+        .status();
     if !status.is_ok_and(|s| s.success()) {
         // Inode flags set by a test may be in the way.
-        let _ = Command::new("chattr").args(["-R", "-f", "-i", "-a"]).arg(path).status();
-        let _ = Command::new("rm").arg("-rf").arg("--one-file-system").arg(path).status();
+        let _ = Command::new("chattr")
+            .args(["-R", "-f", "-i", "-a"])
+            .arg(path)
+            .status();
+        let _ = Command::new("rm")
+            .arg("-rf")
+            .arg("--one-file-system")
+            .arg(path)
+            .status();
     }
 }
 
@@ -174,14 +224,28 @@ pub fn understudy() -> &'static Path {
         let mut build = Command::new(env!("CARGO"));
         // Tests of the command line are built with it; for the whole workspace, because a package alone would be built with other
         // features, and all it needs once more.
-        build.args(["test", "--quiet", "--workspace", "--no-run", "--test", "exit_codes"]);
+        build.args([
+            "test",
+            "--quiet",
+            "--workspace",
+            "--no-run",
+            "--test",
+            "exit_codes",
+        ]);
         build.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
         if !cfg!(debug_assertions) {
             build.arg("--release");
         }
         let target = built_beside();
-        build.arg("--target-dir").arg(target.parent().expect("the profile's directory has a parent"));
-        assert!(build.status().expect("run cargo").success(), "the understudy binary does not build");
+        build.arg("--target-dir").arg(
+            target
+                .parent()
+                .expect("the profile's directory has a parent"),
+        );
+        assert!(
+            build.status().expect("run cargo").success(),
+            "the understudy binary does not build"
+        );
         target.join("understudy")
     })
 }
@@ -193,7 +257,9 @@ pub fn hand() -> PathBuf {
 
 /// A tool that `tests/setup` built.
 pub fn tool(name: &str) -> PathBuf {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/tools/bin").join(name);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../target/tools/bin")
+        .join(name);
     assert!(path.exists(), "{name} is missing: run tests/setup");
     path
 }
@@ -202,5 +268,11 @@ pub fn tool(name: &str) -> PathBuf {
 fn built_beside() -> PathBuf {
     let exe = std::env::current_exe().expect("know this executable");
     let dir = exe.parent().expect("an executable lies in a directory");
-    if dir.ends_with("deps") { dir.parent().expect("deps lies in the profile's directory").to_owned() } else { dir.to_owned() }
+    if dir.ends_with("deps") {
+        dir.parent()
+            .expect("deps lies in the profile's directory")
+            .to_owned()
+    } else {
+        dir.to_owned()
+    }
 }

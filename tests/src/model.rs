@@ -46,10 +46,23 @@ pub fn must_agree(ops: &[(usize, Op)], fresh: impl FnMut() -> [Side; 2]) {
 }
 
 /// The same, giving the short sequence as text.
-pub fn first_disagreement(ops: &[(usize, Op)], mut fresh: impl FnMut() -> [Side; 2]) -> Option<String> {
+pub fn first_disagreement(
+    ops: &[(usize, Op)],
+    mut fresh: impl FnMut() -> [Side; 2],
+) -> Option<String> {
     let divergence = compare(ops, fresh())?;
-    let ops = shrink::shrink(&ops[..=divergence.at], |ops| compare(ops, fresh()).is_some_and(|d| d.at + 1 == ops.len()));
+    let ops = shrink::shrink(&ops[..=divergence.at], |ops| {
+        compare(ops, fresh()).is_some_and(|d| d.at + 1 == ops.len())
+    });
     let replies = compare(&ops, fresh()).map_or(divergence.replies, |d| d.replies);
-    let lines: Vec<_> = ops.iter().map(|(user, op)| format!("  as {}: {op:?}", USERS[*user].uid)).collect();
-    Some(format!("the last of\n{}\ngave\n  {:?}\n  {:?}", lines.join("\n"), replies[0], replies[1]))
+    let lines: Vec<_> = ops
+        .iter()
+        .map(|(user, op)| format!("  as {}: {op:?}", USERS[*user].uid))
+        .collect();
+    Some(format!(
+        "the last of\n{}\ngave\n  {:?}\n  {:?}",
+        lines.join("\n"),
+        replies[0],
+        replies[1]
+    ))
 }

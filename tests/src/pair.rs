@@ -44,7 +44,17 @@ impl Pair {
             host.run([Path::new("mkdir"), Path::new("-p"), dir]);
         }
         let key = make_key(&lab.dir.join("pair.key"), 1);
-        Pair { a, b, link, dir_a, dir_b, key, primary: None, secondary: None, wrapper: Vec::new() }
+        Pair {
+            a,
+            b,
+            link,
+            dir_a,
+            dir_b,
+            key,
+            primary: None,
+            secondary: None,
+            wrapper: Vec::new(),
+        }
     }
 
     /// Both engines with default options, in sync.
@@ -71,14 +81,16 @@ impl Pair {
     /// `understudy mount` as usual; add options before `spawn`.
     pub fn mount(&self) -> Start {
         let to = self.link.second_socket(PORT).to_string();
-        let start = Start::under(&self.a, &self.wrapper, "mount", &self.dir_a).args(["--to", &to, "--name", "pair"]);
+        let start = Start::under(&self.a, &self.wrapper, "mount", &self.dir_a)
+            .args(["--to", &to, "--name", "pair"]);
         start.args([Path::new("--key"), &self.key])
     }
 
     /// `understudy receive` as usual.
     pub fn receive(&self) -> Start {
         let listen = self.link.second_socket(PORT).to_string();
-        let start = Start::under(&self.b, &self.wrapper, "receive", &self.dir_b).args(["--listen", &listen, "--name", "pair"]);
+        let start = Start::under(&self.b, &self.wrapper, "receive", &self.dir_b)
+            .args(["--listen", &listen, "--name", "pair"]);
         start.args([Path::new("--key"), &self.key])
     }
 
@@ -113,8 +125,15 @@ impl Pair {
     /// `understudy sync`: lazily written times and everything else are on both disks afterwards.
     pub fn sync(&self) {
         let mut sync = command(&self.a);
-        let output = sync.args(["sync", "pair", "--timeout", "60s"]).output().expect("run nsenter");
-        assert!(output.status.success(), "sync: {}", String::from_utf8_lossy(&output.stderr));
+        let output = sync
+            .args(["sync", "pair", "--timeout", "60s"])
+            .output()
+            .expect("run nsenter");
+        assert!(
+            output.status.success(),
+            "sync: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
 
     /// The replica equals the mount, now.
@@ -126,7 +145,11 @@ impl Pair {
     pub fn must_be_equal_but(&self, ignore: &Ignore) {
         self.sync();
         let found = differences(&self.mounted(), &self.replica(), ignore);
-        assert!(found.is_empty(), "mount and replica differ:\n{}", found.join("\n"));
+        assert!(
+            found.is_empty(),
+            "mount and replica differ:\n{}",
+            found.join("\n")
+        );
     }
 
     /// Compares, stops both engines cleanly, and compares the bare directories.
@@ -140,7 +163,11 @@ impl Pair {
         self.primary.take().expect("the primary runs").stop();
         self.secondary.take().expect("the secondary runs").stop();
         let found = differences(&self.a.view(&self.dir_a), &self.b.view(&self.dir_b), ignore);
-        assert!(found.is_empty(), "the bare directories differ:\n{}", found.join("\n"));
+        assert!(
+            found.is_empty(),
+            "the bare directories differ:\n{}",
+            found.join("\n")
+        );
     }
 
     /// Stops the secondary and waits until the primary goes on alone.
@@ -152,7 +179,8 @@ impl Pair {
 
     /// Waits for ALONE, said after `mark`.
     pub fn wait_alone_since(&self, mark: usize) {
-        self.primary().wait_since(mark, "ALONE", PATIENCE, |said| said.is_state("ALONE"));
+        self.primary()
+            .wait_since(mark, "ALONE", PATIENCE, |said| said.is_state("ALONE"));
     }
 
     /// Starts the secondary (again) and waits until both are in sync.
@@ -166,10 +194,22 @@ impl Pair {
 /// A key file by `understudy keygen`, readable by root only. `n` only makes its name unique.
 pub fn make_key(path: &Path, n: u32) -> PathBuf {
     let path = path.with_extension(format!("{n}.key"));
-    let output = std::process::Command::new(crate::lab::understudy()).arg("keygen").arg(&path).output();
+    let output = std::process::Command::new(crate::lab::understudy())
+        .arg("keygen")
+        .arg(&path)
+        .output();
     let output = output.expect("run understudy keygen");
-    assert!(output.status.success(), "keygen: {}", String::from_utf8_lossy(&output.stderr));
-    let mode = fs::metadata(&path).unwrap_or_else(|_| panic!("the binary lacks keygen: no {}", path.display()));
-    assert_eq!(mode.permissions().mode() & 0o7777, 0o600, "a key file is private");
+    assert!(
+        output.status.success(),
+        "keygen: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let mode = fs::metadata(&path)
+        .unwrap_or_else(|_| panic!("the binary lacks keygen: no {}", path.display()));
+    assert_eq!(
+        mode.permissions().mode() & 0o7777,
+        0o600,
+        "a key file is private"
+    );
     path
 }

@@ -45,9 +45,13 @@ const USUAL: u64 = 20_261_123;
 pub fn seed(what: &str) -> u64 {
     let seed = match std::env::var("UNDERSTUDY_SEED") {
         Err(_) => USUAL,
-        Ok(text) if text != "random" => text.parse().expect("UNDERSTUDY_SEED is a number, or `random`"),
+        Ok(text) if text != "random" => text
+            .parse()
+            .expect("UNDERSTUDY_SEED is a number, or `random`"),
         Ok(_) => {
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is after 1970");
+            let now = SystemTime::now()
+                .duration_since(UNIX_EPOCH)
+                .expect("the clock is after 1970");
             now.as_nanos() as u64 ^ u64::from(std::process::id())
         }
     };

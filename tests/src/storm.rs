@@ -53,7 +53,8 @@ impl Shape {
 
     /// A file that is probably there.
     fn file(&self, rng: &mut Rng) -> PathBuf {
-        self.directory(rng).join(format!("f{}", rng.below(self.files)))
+        self.directory(rng)
+            .join(format!("f{}", rng.below(self.files)))
     }
 }
 
@@ -67,11 +68,18 @@ pub struct Storm {
 impl Storm {
     /// Starts `threads` threads on the tree at `root`.
     pub fn start(root: &Path, shape: Shape, threads: usize, seed: u64) -> Storm {
-        let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let (stop, done) = (
+            Arc::new(AtomicBool::new(false)),
+            Arc::new(AtomicU64::new(0)),
+        );
         let workers = (0..threads)
             .map(|t| {
                 let (stop, done) = (stop.clone(), done.clone());
-                let mut actor = Actor::new(root.to_owned(), shape, Rng::new(seed.wrapping_add(t as u64 * 7919)));
+                let mut actor = Actor::new(
+                    root.to_owned(),
+                    shape,
+                    Rng::new(seed.wrapping_add(t as u64 * 7919)),
+                );
                 std::thread::spawn(move || {
                     while !stop.load(Ordering::Relaxed) {
                         actor.act();
@@ -80,7 +88,11 @@ impl Storm {
                 })
             })
             .collect();
-        Storm { stop, done, workers }
+        Storm {
+            stop,
+            done,
+            workers,
+        }
     }
 
     /// Changes tried so far.
@@ -92,8 +104,15 @@ impl Storm {
     pub fn wait_done(&self, n: u64, limit: Duration) {
         let end = Instant::now() + limit;
         while self.done() < n {
-            assert!(Instant::now() < end, "only {} of {n} changes within {limit:?}", self.done());
-            assert!(!self.workers.iter().any(JoinHandle::is_finished), "a thread of the storm met an error");
+            assert!(
+                Instant::now() < end,
+                "only {} of {n} changes within {limit:?}",
+                self.done()
+            );
+            assert!(
+                !self.workers.iter().any(JoinHandle::is_finished),
+                "a thread of the storm met an error"
+            );
             std::thread::sleep(Duration::from_millis(1));
         }
     }

@@ -8,7 +8,20 @@ use tests::lab::understudy;
 fn installed_and_removed() {
     let story = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/packages/story");
     let mut command = Command::new("timeout");
-    command.args(["600", "unshare", "--mount", "--pid", "--fork", "--kill-child", "--propagation", "private", story]);
+    command.args([
+        "600",
+        "unshare",
+        "--mount",
+        "--pid",
+        "--fork",
+        "--kill-child",
+        "--propagation",
+        "private",
+        story,
+    ]);
     let status = command.arg(understudy()).status().expect("run unshare");
-    assert!(status.success(), "the last line of what it says is what failed");
+    assert!(
+        status.success(),
+        "the last line of what it says is what failed"
+    );
 }

@@ -28,13 +28,21 @@ impl Both {
         for dir in [&plain, &mounted] {
             host.run([Path::new("mkdir"), dir]);
         }
-        let engine = Start::new(&host, "mount", &mounted).args(["--passthrough", "--insecure"]).args(options).spawn();
+        let engine = Start::new(&host, "mount", &mounted)
+            .args(["--passthrough", "--insecure"])
+            .args(options)
+            .spawn();
         engine.wait_ready();
         // Ordinary users must be able to reach both.
         for dir in host.dir.ancestors().take(4) {
             let _ = fs::set_permissions(dir, fs::Permissions::from_mode(0o755));
         }
-        Both { host, plain, mounted, engine }
+        Both {
+            host,
+            plain,
+            mounted,
+            engine,
+        }
     }
 
     fn outcome(&self, dir: &Path, script: &str) -> String {
@@ -48,14 +56,20 @@ impl Both {
     fn same(&self, script: &str) -> String {
         let plain = self.outcome(&self.plain, script);
         let mounted = self.outcome(&self.mounted, script);
-        assert_eq!(mounted, plain, "mount (left) and plain directory (right) differ in: {script}");
+        assert_eq!(
+            mounted, plain,
+            "mount (left) and plain directory (right) differ in: {script}"
+        );
         plain
     }
 }
 
 /// Over the device, and over io_uring.
 fn both(name: &str, body: fn(&Both)) {
-    for (name, options) in [(name.to_owned(), &[][..]), (format!("{name}-ring"), &tests::engine::IO_URING)] {
+    for (name, options) in [
+        (name.to_owned(), &[][..]),
+        (format!("{name}-ring"), &tests::engine::IO_URING),
+    ] {
         scenario(&name, LIMIT, move |lab| {
             let mut both = Both::new(lab, options);
             body(&both);
@@ -74,12 +88,22 @@ fn pjdfstest_finds_nothing() {
         fs::write(&config, words).unwrap();
         let (test, config) = (tool("pjdfstest"), config.to_string_lossy().into_owned());
         // A short path: names of sockets end at 108 bytes.
-        both.host.run([Path::new("mount"), Path::new("--bind"), &both.mounted, Path::new("/mnt")]);
-        let output = both.host.try_run([&*test.to_string_lossy(), "-c", &config, "-p", "/mnt"]);
+        both.host.run([
+            Path::new("mount"),
+            Path::new("--bind"),
+            &both.mounted,
+            Path::new("/mnt"),
+        ]);
+        let output = both
+            .host
+            .try_run([&*test.to_string_lossy(), "-c", &config, "-p", "/mnt"]);
         both.host.run(["umount", "/mnt"]);
         let words = String::from_utf8_lossy(&output.stdout);
         let failed: Vec<_> = words.lines().filter(|line| !line.ends_with("ok")).collect();
-        assert!(output.status.success() && words.contains("Summary: 0 failed"), "{failed:#?}");
+        assert!(
+            output.status.success() && words.contains("Summary: 0 failed"),
+            "{failed:#?}"
+        );
     });
 }
 
@@ -90,11 +114,32 @@ fn fsx_reads_what_it_wrote() {
         let weights = "close_open = 1\ninvalidate = 1\nmapread = 5\nmapwrite = 8\nread = 10\nwrite = 10\ntruncate = 3\n\
                        fsync = 0.2\nposix_fallocate = 2\npunch_hole = 3\nsendfile = 2\ncopy_file_range = 3\n";
         fs::write(&config, format!("flen = 1048576\n[weights]\n{weights}")).unwrap();
-        let (file, config) = (both.mounted.join("file"), config.to_string_lossy().into_owned());
-        let words = [&*tool("fsx").to_string_lossy(), "-q", "-f", &config, "-N", "20000", "-S", "4711", "-P"].map(str::to_owned);
-        let places = [both.host.dir.to_string_lossy().into_owned(), file.to_string_lossy().into_owned()];
+        let (file, config) = (
+            both.mounted.join("file"),
+            config.to_string_lossy().into_owned(),
+        );
+        let words = [
+            &*tool("fsx").to_string_lossy(),
+            "-q",
+            "-f",
+            &config,
+            "-N",
+            "20000",
+            "-S",
+            "4711",
+            "-P",
+        ]
+        .map(str::to_owned);
+        let places = [
+            both.host.dir.to_string_lossy().into_owned(),
+            file.to_string_lossy().into_owned(),
+        ];
         let output = both.host.try_run(words.iter().chain(&places));
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+        assert!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stdout)
+        );
     });
 }
 
@@ -113,7 +158,14 @@ fn owners_groups_and_acls_come_out_the_same() {
 #[test]
 fn set_id_bits_go_when_they_must_and_stay_when_they_may() {
     both("set-id", |both| {
-        for change in ["echo x >> f", "echo x > f", "truncate -s 3 f", "fallocate -l 9000 f", "chown :1235 f", "setfacl -m u:9:rw f"] {
+        for change in [
+            "echo x >> f",
+            "echo x > f",
+            "truncate -s 3 f",
+            "fallocate -l 9000 f",
+            "chown :1235 f",
+            "setfacl -m u:9:rw f",
+        ] {
             for mode in ["6777", "2767", "2775"] {
                 for user in [USER, "setpriv --reuid 1234 --regid 1235 --clear-groups", ""] {
                     both.same(&format!(
@@ -168,8 +220,17 @@ fn what_was_removed_is_closed() {
     both("closed", |both| {
         both.same("mkdir d; for i in $(seq 2000); do echo x > d/$i; done; rm -r d");
         let fds = format!("/proc/{}/fd", both.engine.pid());
-        let deleted = || fs::read_dir(&fds).unwrap().flatten().filter_map(|fd| fs::read_link(fd.path()).ok());
-        let none = wait_for(LIMIT, || deleted().all(|path| !path.to_string_lossy().contains("(deleted)")).then_some(()));
+        let deleted = || {
+            fs::read_dir(&fds)
+                .unwrap()
+                .flatten()
+                .filter_map(|fd| fs::read_link(fd.path()).ok())
+        };
+        let none = wait_for(LIMIT, || {
+            deleted()
+                .all(|path| !path.to_string_lossy().contains("(deleted)"))
+                .then_some(())
+        });
         assert!(none.is_some(), "the engine keeps removed files open");
     });
 }
@@ -202,18 +263,36 @@ fn the_hidden_directory_is_out_of_reach() {
         let host = lab.host("a");
         let dir = host.dir.join("data");
         fs::create_dir_all(dir.join(".understudy")).unwrap();
-        let mut engine = Start::new(&host, "mount", &dir).args(["--passthrough", "--insecure"]).spawn();
+        let mut engine = Start::new(&host, "mount", &dir)
+            .args(["--passthrough", "--insecure"])
+            .spawn();
         engine.wait_ready();
         let seen = host.view(&dir);
         assert_eq!(fs::read_dir(&seen).unwrap().count(), 0);
         assert_eq!(fs::metadata(&seen).unwrap().nlink(), 2);
         let hidden = seen.join(".understudy");
         assert!(!hidden.exists());
-        assert_eq!(fs::create_dir(&hidden).unwrap_err().raw_os_error(), Some(libc::EPERM));
-        assert_eq!(fs::remove_dir(&hidden).unwrap_err().raw_os_error(), Some(libc::ENOENT));
+        assert_eq!(
+            fs::create_dir(&hidden).unwrap_err().raw_os_error(),
+            Some(libc::EPERM)
+        );
+        assert_eq!(
+            fs::remove_dir(&hidden).unwrap_err().raw_os_error(),
+            Some(libc::ENOENT)
+        );
         fs::write(seen.join("file"), "").unwrap();
-        assert_eq!(fs::rename(seen.join("file"), &hidden).unwrap_err().raw_os_error(), Some(libc::EPERM));
-        assert_eq!(fs::hard_link(seen.join("file"), &hidden).unwrap_err().raw_os_error(), Some(libc::EPERM));
+        assert_eq!(
+            fs::rename(seen.join("file"), &hidden)
+                .unwrap_err()
+                .raw_os_error(),
+            Some(libc::EPERM)
+        );
+        assert_eq!(
+            fs::hard_link(seen.join("file"), &hidden)
+                .unwrap_err()
+                .raw_os_error(),
+            Some(libc::EPERM)
+        );
         engine.stop();
     });
 }
@@ -241,7 +320,14 @@ fn more_files_are_open_than_the_engine_may_have_descriptors() {
 /// Puts `prlimit` around a command.
 fn limit_descriptors(command: &mut std::process::Command, most: u32) {
     let mut limited = std::process::Command::new("prlimit");
-    limited.arg(format!("--nofile={most}")).arg(command.get_program()).args(command.get_args());
-    limited.envs(command.get_envs().filter_map(|(key, value)| Some((key, value?))));
+    limited
+        .arg(format!("--nofile={most}"))
+        .arg(command.get_program())
+        .args(command.get_args());
+    limited.envs(
+        command
+            .get_envs()
+            .filter_map(|(key, value)| Some((key, value?))),
+    );
     *command = limited;
 }

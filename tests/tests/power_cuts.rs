@@ -38,7 +38,14 @@ fn disks_that_lie_about_flushes_are_found_out() {
     scenario("lying", LIMIT_BEGIN + LIMIT_CUT, |lab| {
         let mut story = Story::begin(lab, seed("lying disks"));
         let (flushed, missing) = story.with_lying_disks();
-        eprintln!("{flushed} flushed, {} missing, for example {:?}", missing.len(), missing.first());
-        assert!(flushed > 0 && !missing.is_empty(), "of {flushed} flushed versions none is missing, although no flush was kept");
+        eprintln!(
+            "{flushed} flushed, {} missing, for example {:?}",
+            missing.len(),
+            missing.first()
+        );
+        assert!(
+            flushed > 0 && !missing.is_empty(),
+            "of {flushed} flushed versions none is missing, although no flush was kept"
+        );
     });
 }

@@ -13,7 +13,10 @@ const HISTORIES: u64 = 30_000;
 #[test]
 fn no_history_breaks_a_promise() {
     let first = rng::seed("simulation");
-    let soak: u64 = std::env::var("UNDERSTUDY_SOAK").ok().and_then(|n| n.parse().ok()).unwrap_or(1);
+    let soak: u64 = std::env::var("UNDERSTUDY_SOAK")
+        .ok()
+        .and_then(|n| n.parse().ok())
+        .unwrap_or(1);
     let simulator = Simulator::new(Bad::default());
     let begun = Instant::now();
     let (mut slowest, mut acknowledged) = (0, 0);
@@ -37,64 +40,137 @@ fn no_history_breaks_a_promise() {
 const CONTROLS: u64 = 20_000;
 
 /// Acknowledged operations are missing where somebody serves.
-const LOSES: &[Rule] = &[Rule::TwoHistories, Rule::Stale, Rule::NotKept, Rule::HalfCopy, Rule::Lost];
+const LOSES: &[Rule] = &[
+    Rule::TwoHistories,
+    Rule::Stale,
+    Rule::NotKept,
+    Rule::HalfCopy,
+    Rule::Lost,
+];
 
 /// Some history breaks one of these promises; none: whichever.
 fn caught(what: &str, variant: Bad, rules: &[Rule]) {
     let simulator = Simulator::new(variant);
-    let breaks =
-        |seed: u64| simulator.play(&Plan::of(seed), Tell::Nothing).failure.filter(|it| rules.is_empty() || rules.contains(&it.rule));
-    let (seed, failure) =
-        (0..CONTROLS).find_map(|seed| Some((seed, breaks(seed)?))).unwrap_or_else(|| panic!("{what}: not caught in {CONTROLS} histories"));
+    let breaks = |seed: u64| {
+        simulator
+            .play(&Plan::of(seed), Tell::Nothing)
+            .failure
+            .filter(|it| rules.is_empty() || rules.contains(&it.rule))
+    };
+    let (seed, failure) = (0..CONTROLS)
+        .find_map(|seed| Some((seed, breaks(seed)?)))
+        .unwrap_or_else(|| panic!("{what}: not caught in {CONTROLS} histories"));
     eprintln!("{what}: caught by seed {seed}: {}", failure.text);
 }
 
 #[test]
 fn an_engine_that_acknowledges_before_the_grant_is_caught() {
-    caught("acknowledges before the grant", Bad { acks_before_grant: true, ..Bad::default() }, LOSES);
+    caught(
+        "acknowledges before the grant",
+        Bad {
+            acks_before_grant: true,
+            ..Bad::default()
+        },
+        LOSES,
+    );
 }
 
 #[test]
 fn an_engine_that_leaves_with_changes_on_their_way_is_caught() {
-    caught("leaves unsettled", Bad { leaves_unsettled: true, ..Bad::default() }, LOSES);
+    caught(
+        "leaves unsettled",
+        Bad {
+            leaves_unsettled: true,
+            ..Bad::default()
+        },
+        LOSES,
+    );
 }
 
 #[test]
 fn a_consent_that_is_not_recorded_is_caught() {
-    caught("consent unrecorded", Bad { consent_unrecorded: true, ..Bad::default() }, LOSES);
+    caught(
+        "consent unrecorded",
+        Bad {
+            consent_unrecorded: true,
+            ..Bad::default()
+        },
+        LOSES,
+    );
 }
 
 #[test]
 fn what_is_not_recorded_when_a_pair_gets_in_sync_is_caught() {
-    caught("close in unrecorded", Bad { closes_in_unrecorded: true, ..Bad::default() }, &[]);
-    caught("torn unrecorded", Bad { follows_unrecorded: true, ..Bad::default() }, &[Rule::HalfCopy, Rule::Stale, Rule::NotReady]);
+    caught(
+        "close in unrecorded",
+        Bad {
+            closes_in_unrecorded: true,
+            ..Bad::default()
+        },
+        &[],
+    );
+    caught(
+        "torn unrecorded",
+        Bad {
+            follows_unrecorded: true,
+            ..Bad::default()
+        },
+        &[Rule::HalfCopy, Rule::Stale, Rule::NotReady],
+    );
 }
 
 #[test]
 fn a_right_that_is_taken_before_it_is_given_up_is_caught() {
-    caught("follower forgets", Bad { follower_forgets: true, ..Bad::default() }, &[]);
+    caught(
+        "follower forgets",
+        Bad {
+            follower_forgets: true,
+            ..Bad::default()
+        },
+        &[],
+    );
 }
 
 #[test]
 fn a_witness_that_keeps_nothing_is_caught() {
-    caught("witness forgets", Bad { witness_forgets: true, ..Bad::default() }, &[]);
+    caught(
+        "witness forgets",
+        Bad {
+            witness_forgets: true,
+            ..Bad::default()
+        },
+        &[],
+    );
 }
 
 #[test]
 fn bad_tables_are_caught() {
-    let with = |table| Bad { table: Some(table), ..Bad::default() };
+    let with = |table| Bad {
+        table: Some(table),
+        ..Bad::default()
+    };
     caught("leads with anything", with(bad::leads_with_anything), LOSES);
-    caught("promotes without asking", with(bad::promotes_without_asking), LOSES);
+    caught(
+        "promotes without asking",
+        with(bad::promotes_without_asking),
+        LOSES,
+    );
     caught("never asks", with(bad::never_asks), &[Rule::NotReady]);
     caught("ignores refusals", with(bad::ignores_refusals), &[]);
 }
 
 #[test]
 fn the_same_seed_is_the_same_history() {
-    let (one, two) = (Simulator::new(Bad::default()), Simulator::new(Bad::default()));
+    let (one, two) = (
+        Simulator::new(Bad::default()),
+        Simulator::new(Bad::default()),
+    );
     for seed in 0..20 {
         let plan = Plan::of(seed);
-        assert_eq!(one.play(&plan, Tell::Everything).lines, two.play(&plan, Tell::Everything).lines);
+        assert_eq!(
+            one.play(&plan, Tell::Everything).lines,
+            two.play(&plan, Tell::Everything).lines
+        );
     }
 }
 
@@ -103,21 +179,29 @@ fn the_same_seed_is_the_same_history() {
 #[ignore = "a tool: prints what breaks, and proves nothing"]
 fn survey() {
     let first = rng::seed("survey");
-    let soak: u64 = std::env::var("UNDERSTUDY_SOAK").ok().and_then(|n| n.parse().ok()).unwrap_or(1);
+    let soak: u64 = std::env::var("UNDERSTUDY_SOAK")
+        .ok()
+        .and_then(|n| n.parse().ok())
+        .unwrap_or(1);
     let simulator = Simulator::new(Bad::default());
     let mut broken: BTreeMap<_, Vec<_>> = BTreeMap::new();
     let begun = Instant::now();
     for n in 0..5_000 * soak {
         let plan = Plan::of(first.wrapping_add(n));
         if let Some(failure) = simulator.play(&plan, Tell::Nothing).failure {
-            broken.entry(failure.rule).or_default().push((plan, failure));
+            broken
+                .entry(failure.rule)
+                .or_default()
+                .push((plan, failure));
         }
     }
     eprintln!("{:.1} s", begun.elapsed().as_secs_f64());
     for (rule, cases) in &broken {
         eprintln!("=== {rule:?}: {}", cases.len());
-        let shortest =
-            cases.iter().map(|(plan, failure)| (simulator.shrink(plan, *rule), failure)).min_by_key(|(plan, _)| plan.faults.len());
+        let shortest = cases
+            .iter()
+            .map(|(plan, failure)| (simulator.shrink(plan, *rule), failure))
+            .min_by_key(|(plan, _)| plan.faults.len());
         if let Some((plan, failure)) = shortest {
             eprintln!("{}", simulator.explain(&plan, failure));
         }

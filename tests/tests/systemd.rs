@@ -35,8 +35,11 @@ const ANSWER: Duration = Duration::from_secs(10);
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 100);
 
 type Story = fn(&Arc<Lab>, &Path);
-const STORIES: [(&str, Story); 3] =
-    [("systemd-console", by_the_console), ("systemd-coming-from", coming_from::story), ("systemd-reboots", story)];
+const STORIES: [(&str, Story); 3] = [
+    ("systemd-console", by_the_console),
+    ("systemd-coming-from", coming_from::story),
+    ("systemd-reboots", story),
+];
 
 /// The usual harness knows no test that finds out when it runs that it cannot.
 fn main() {
@@ -44,17 +47,23 @@ fn main() {
     let filters: Vec<&String> = words.iter().filter(|word| !word.starts_with('-')).collect();
     let (mut passed, mut ignored) = (0, 0);
     if words.iter().any(|word| word == "--list") {
-        return STORIES.iter().for_each(|(name, _)| println!("{name}: test"));
+        return STORIES
+            .iter()
+            .for_each(|(name, _)| println!("{name}: test"));
     }
     let image = LazyLock::new(image);
-    for (name, story) in STORIES.into_iter().filter(|(name, _)| filters.is_empty() || filters.iter().any(|filter| name.contains(*filter))) {
+    for (name, story) in STORIES.into_iter().filter(|(name, _)| {
+        filters.is_empty() || filters.iter().any(|filter| name.contains(*filter))
+    }) {
         match (*image).clone() {
             Err(why) => {
                 println!("test {name} ... ignored, {why}");
                 ignored += 1;
             }
             Ok(image) => {
-                scenario(name, LIMIT + SOON * reboots(), move |lab| story(lab, &image));
+                scenario(name, LIMIT + SOON * reboots(), move |lab| {
+                    story(lab, &image)
+                });
                 println!("test {name} ... ok");
                 passed += 1;
             }
@@ -70,25 +79,54 @@ fn main() {
 fn image() -> Result<PathBuf, String> {
     for tool in ["systemd-nspawn", "debootstrap"] {
         let found = Command::new(tool).arg("--version").output().is_ok();
-        found.then_some(()).ok_or_else(|| format!("{tool} is missing: run tests/setup"))?;
+        found
+            .then_some(())
+            .ok_or_else(|| format!("{tool} is missing: run tests/setup"))?;
     }
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     let (tools, scripts) = (here.join("../target/tools"), here.join("tests/systemd"));
     fs::create_dir_all(&tools).map_err(|why| why.to_string())?;
-    let image = tools.canonicalize().map_err(|why| why.to_string())?.join("debian-12");
+    let image = tools
+        .canonicalize()
+        .map_err(|why| why.to_string())?
+        .join("debian-12");
     let mut attempt = Command::new("unshare");
-    attempt.args(["--net", "--mount", "--pid", "--ipc", "--uts", "--fork", "--kill-child", "--mount-proc"]).arg(scripts.join("boot"));
-    for (what, mut command) in [("an image of Debian 12", Command::new(scripts.join("image"))), ("a machine", attempt)] {
-        let output = command.arg(&image).output().map_err(|why| format!("{what} cannot be made: {why}"))?;
+    attempt
+        .args([
+            "--net",
+            "--mount",
+            "--pid",
+            "--ipc",
+            "--uts",
+            "--fork",
+            "--kill-child",
+            "--mount-proc",
+        ])
+        .arg(scripts.join("boot"));
+    for (what, mut command) in [
+        ("an image of Debian 12", Command::new(scripts.join("image"))),
+        ("a machine", attempt),
+    ] {
+        let output = command
+            .arg(&image)
+            .output()
+            .map_err(|why| format!("{what} cannot be made: {why}"))?;
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        let last = || format!("{what} cannot be made: {}", said.lines().last().unwrap_or("no reason is given"));
+        let last = || {
+            format!(
+                "{what} cannot be made: {}",
+                said.lines().last().unwrap_or("no reason is given")
+            )
+        };
         output.status.success().then_some(()).ok_or_else(last)?;
     }
     Ok(image)
 }
 
 fn reboots() -> u32 {
-    std::env::var("UNDERSTUDY_REBOOTS").map_or(3, |text| text.parse().expect("UNDERSTUDY_REBOOTS is a number"))
+    std::env::var("UNDERSTUDY_REBOOTS").map_or(3, |text| {
+        text.parse().expect("UNDERSTUDY_REBOOTS is a number")
+    })
 }
 
 fn story(lab: &Arc<Lab>, image: &Path) {
@@ -99,12 +137,21 @@ fn story(lab: &Arc<Lab>, image: &Path) {
     client.wait_for_more();
 
     // An upgrade: the package restarts the daemons under load, and the client does not notice.
-    pair.nodes.iter().for_each(|node| drop(node.run("dpkg -i /understudy_*.deb")));
+    pair.nodes
+        .iter()
+        .for_each(|node| drop(node.run("dpkg -i /understudy_*.deb")));
     pair.wait_in_sync(0);
     client.wait_for_more();
-    assert_eq!(client.notes().broken, 0, "the client has lost its connection");
+    assert_eq!(
+        client.notes().broken,
+        0,
+        "the client has lost its connection"
+    );
     let said = pair.nodes[0].run("understudy status pg");
-    assert!(said.contains("`understudy swap pg` finishes the upgrade"), "{said}");
+    assert!(
+        said.contains("`understudy swap pg` finishes the upgrade"),
+        "{said}"
+    );
     pair.nodes[0].run("understudy swap pg");
     pair.wait_in_sync(1);
     let said = pair.nodes[0].run("understudy status pg");
@@ -119,10 +166,16 @@ fn story(lab: &Arc<Lab>, image: &Path) {
         pair.wait_in_sync(leader);
         client.wait_for_more();
         outages.push(client.take_gap());
-        eprintln!("rebooted: {:.2?} without service", outages[outages.len() - 1]);
+        eprintln!(
+            "rebooted: {:.2?} without service",
+            outages[outages.len() - 1]
+        );
     }
     outages.sort();
-    eprintln!("reboots, without service: {outages:.2?}, median {:.2?}", outages[outages.len() / 2]);
+    eprintln!(
+        "reboots, without service: {outages:.2?}, median {:.2?}",
+        outages[outages.len() / 2]
+    );
 
     // The primary is switched off in order, and comes back later.
     pair.nodes[leader].run("systemctl poweroff");
@@ -132,7 +185,9 @@ fn story(lab: &Arc<Lab>, image: &Path) {
     pair.wait_in_sync(1 - leader);
 
     // Both at once, as before the rack is moved.
-    pair.nodes.iter().for_each(|node| drop(node.run("systemctl poweroff")));
+    pair.nodes
+        .iter()
+        .for_each(|node| drop(node.run("systemctl poweroff")));
     pair.nodes.iter_mut().for_each(Machine::wait_off);
     pair.nodes.iter_mut().for_each(Machine::switch_on);
     leader = pair.wait_any_in_sync();
@@ -148,11 +203,24 @@ fn story(lab: &Arc<Lab>, image: &Path) {
     last.run("systemctl stop understudy; understudy release --accept kept");
     last.run("apt remove -y understudy");
     last.run("systemctl enable --now postgresql");
-    let ready = || last.try_run("pg_isready").is_some_and(|output| output.status.success()).then_some(());
-    assert!(wait_for(SOON, ready).is_some(), "the database does not start without understudy");
+    let ready = || {
+        last.try_run("pg_isready")
+            .is_some_and(|output| output.status.success())
+            .then_some(())
+    };
+    assert!(
+        wait_for(SOON, ready).is_some(),
+        "the database does not start without understudy"
+    );
     let found = last.run("su postgres -c \"psql -Atc 'SELECT n FROM numbers'\"");
-    let found: BTreeSet<u32> = found.lines().map(|line| line.parse().expect("a number")).collect();
-    let missing = acknowledged.iter().filter(|number| !found.contains(number)).count();
+    let found: BTreeSet<u32> = found
+        .lines()
+        .map(|line| line.parse().expect("a number"))
+        .collect();
+    let missing = acknowledged
+        .iter()
+        .filter(|number| !found.contains(number))
+        .count();
     assert_eq!(missing, 0, "of {} acknowledged numbers", acknowledged.len());
 }
 
@@ -160,44 +228,93 @@ fn story(lab: &Arc<Lab>, image: &Path) {
 fn by_the_console(lab: &Arc<Lab>, image: &Path) {
     let pair = Pair::without_a_module(lab, image);
     let [first, second] = &pair.nodes;
-    let group = second.run("systemctl stop postgresql postgresql@15-main; id -g postgres; groupmod -g 4242 postgres");
+    let group = second.run(
+        "systemctl stop postgresql postgresql@15-main; id -g postgres; groupmod -g 4242 postgres",
+    );
     let post = |path: &str, token: &Value, body: &Value| {
-        let (bearer, url) =
-            (format!("Authorization: Bearer {}", token.as_str().unwrap_or_default()), format!("https://10.0.0.1:7482/api/v1/{path}"));
-        serde_json::from_slice::<Value>(&pair.hub.try_run(["curl", "-skm40", "-H", &bearer, "-d", &body.to_string(), &url]).stdout)
-            .unwrap_or_default()
+        let (bearer, url) = (
+            format!(
+                "Authorization: Bearer {}",
+                token.as_str().unwrap_or_default()
+            ),
+            format!("https://10.0.0.1:7482/api/v1/{path}"),
+        );
+        serde_json::from_slice::<Value>(
+            &pair
+                .hub
+                .try_run([
+                    "curl",
+                    "-skm40",
+                    "-H",
+                    &bearer,
+                    "-d",
+                    &body.to_string(),
+                    &url,
+                ])
+                .stdout,
+        )
+        .unwrap_or_default()
     };
     let log_in = || {
-        let link: Value = serde_json::from_slice(&first.try_run("understudy console --json")?.stdout).ok()?;
-        post("login", &Value::Null, &json!({ "link": link["url"].as_str()?.split_once("/#")?.1 })).get("token").cloned()
+        let link: Value =
+            serde_json::from_slice(&first.try_run("understudy console --json")?.stdout).ok()?;
+        post(
+            "login",
+            &Value::Null,
+            &json!({ "link": link["url"].as_str()?.split_once("/#")?.1 }),
+        )
+        .get("token")
+        .cloned()
     };
     let token = wait_for(SOON, log_in).expect("a login");
     let mut new = json!({ "name": "pg", "template": "postgresql", "values": { "address": "10.0.0.100/24", "clients": "10.0.0.0/24" }, "dry_run": true });
-    let checked =
-        wait_for(SOON, || Some(post("modules", &token, &new)).filter(|checked| checked["services"].is_array())).expect("both answer");
+    let checked = wait_for(SOON, || {
+        Some(post("modules", &token, &new)).filter(|checked| checked["services"].is_array())
+    })
+    .expect("both answer");
     let status: Value = serde_json::from_str(&first.run("understudy status --json")).expect("JSON");
-    assert_eq!(checked["services"], json!([{ "node": status["node"], "unit": "postgresql@15-main.service" }]), "{checked}");
-    assert!(checked["findings"].to_string().contains("and 4242 on"), "{checked}");
+    assert_eq!(
+        checked["services"],
+        json!([{ "node": status["node"], "unit": "postgresql@15-main.service" }]),
+        "{checked}"
+    );
+    assert!(
+        checked["findings"].to_string().contains("and 4242 on"),
+        "{checked}"
+    );
     (new["dry_run"], new["stop"]) = (json!(false), checked["services"].clone());
     assert_eq!(post("modules", &token, &new)["cure"], "nothing was changed");
     first.run("pg_isready");
     second.run(&format!("groupmod -g {} postgres", group.trim()));
     let made = post("modules", &token, &new);
     assert!(made["why"].is_null() && made["schema"] == 1, "{made}");
-    pair.nodes.iter().for_each(|node| drop(node.run("! pg_isready && ! systemctl is-enabled postgresql")));
+    pair.nodes
+        .iter()
+        .for_each(|node| drop(node.run("! pg_isready && ! systemctl is-enabled postgresql")));
     first.run("understudy promote pg --accept first");
     pair.wait_in_sync(0);
 }
 
 /// The README's commands for two servers, each with the node that it is for, or `both`.
 fn recipe() -> Vec<(String, String)> {
-    let text = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md")).expect("read the README");
-    let part = text.split("## Two servers in ten minutes").nth(1).and_then(|part| part.split("```").nth(1)).expect("it has the commands");
+    let text = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md"))
+        .expect("read the README");
+    let part = text
+        .split("## Two servers in ten minutes")
+        .nth(1)
+        .and_then(|part| part.split("```").nth(1))
+        .expect("it has the commands");
     let mut who = String::new();
     let mut lines = Vec::new();
     for line in part.lines().filter(|line| !line.is_empty()) {
         match line.strip_prefix("# ") {
-            Some(words) => who = words.split([':', ' ']).next().unwrap_or_default().to_owned(),
+            Some(words) => {
+                who = words
+                    .split([':', ' '])
+                    .next()
+                    .unwrap_or_default()
+                    .to_owned()
+            }
             None => lines.push((who.clone(), line.to_owned())),
         }
     }
@@ -207,10 +324,24 @@ fn recipe() -> Vec<(String, String)> {
 
 fn package() -> PathBuf {
     let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let built = Command::new(top.join("packaging/build")).arg(understudy()).env("UNDERSTUDY_LEVEL", "0").output().expect("run it");
-    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
-    let files = fs::read_dir(top.join("target/packages")).expect("list the packages").flatten().map(|entry| entry.path());
-    let ours = |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("understudy_"));
+    let built = Command::new(top.join("packaging/build"))
+        .arg(understudy())
+        .env("UNDERSTUDY_LEVEL", "0")
+        .output()
+        .expect("run it");
+    assert!(
+        built.status.success(),
+        "{}",
+        String::from_utf8_lossy(&built.stderr)
+    );
+    let files = fs::read_dir(top.join("target/packages"))
+        .expect("list the packages")
+        .flatten()
+        .map(|entry| entry.path());
+    let ours = |path: &PathBuf| {
+        path.file_name()
+            .is_some_and(|name| name.to_string_lossy().starts_with("understudy_"))
+    };
     files.into_iter().find(ours).expect("a package for Debian")
 }
 
@@ -222,13 +353,26 @@ struct Pair {
 
 impl Pair {
     fn without_a_module(lab: &Arc<Lab>, image: &Path) -> Pair {
-        Pair::set_up(lab, image, |line| ["apt ", " init ", " invite", " join "].iter().any(|word| line.contains(word)))
+        Pair::set_up(lab, image, |line| {
+            ["apt ", " init ", " invite", " join "]
+                .iter()
+                .any(|word| line.contains(word))
+        })
     }
 
     /// As the README tells a newcomer to, with the commands that are `wanted`.
     fn set_up(lab: &Arc<Lab>, image: &Path, wanted: fn(&str) -> bool) -> Pair {
         let hub = lab.host("hub");
-        hub.run(["ip", "link", "add", "br0", "type", "bridge", "forward_delay", "0"]);
+        hub.run([
+            "ip",
+            "link",
+            "add",
+            "br0",
+            "type",
+            "bridge",
+            "forward_delay",
+            "0",
+        ]);
         hub.run(["ip", "address", "add", "10.0.0.9/24", "dev", "br0"]);
         hub.run(["ip", "link", "set", "br0", "up"]);
         let nodes = [("node1", "10.0.0.1/24"), ("node2", "10.0.0.2/24")].map(|(name, address)| {
@@ -237,21 +381,36 @@ impl Pair {
             hub.run(["ip", "link", "set", &port, "master", "br0", "up"]);
             host.run(["ip", "address", "add", address, "dev", &own]);
             host.run(["ip", "link", "set", &own, "up"]);
-            Machine { name, image: image.to_owned(), host, power: None }
+            Machine {
+                name,
+                image: image.to_owned(),
+                host,
+                power: None,
+            }
         });
         let mut pair = Pair { hub, nodes };
         pair.nodes.iter_mut().for_each(Machine::switch_on);
         for node in &pair.nodes {
             node.wait_up();
             // The client below knows no passwords.
-            node.run("sed -i '1i host all all 10.0.0.0/24 trust' /etc/postgresql/15/main/pg_hba.conf");
+            node.run(
+                "sed -i '1i host all all 10.0.0.0/24 trust' /etc/postgresql/15/main/pg_hba.conf",
+            );
         }
         static PACKAGE: LazyLock<PathBuf> = LazyLock::new(package);
         let mut code = String::new();
         for (who, line) in recipe().into_iter().filter(|(_, line)| wanted(line)) {
-            for node in pair.nodes.iter().filter(|node| who == "both" || who == node.name) {
+            for node in pair
+                .nodes
+                .iter()
+                .filter(|node| who == "both" || who == node.name)
+            {
                 if let Some(name) = line.strip_prefix("apt install ./") {
-                    fs::copy(&*PACKAGE, node.host.view(&node.host.dir.join("root").join(name))).expect("copy the package");
+                    fs::copy(
+                        &*PACKAGE,
+                        node.host.view(&node.host.dir.join("root").join(name)),
+                    )
+                    .expect("copy the package");
                 }
                 match line.as_str() {
                     "understudy invite" => code = node.invite(),
@@ -279,8 +438,12 @@ impl Pair {
 
     fn wait_any_in_sync(&self) -> usize {
         let leads = || self.nodes.iter().position(Machine::serves_in_sync);
-        wait_for(SOON, leads)
-            .unwrap_or_else(|| panic!("nobody serves in sync:\n{}", self.nodes[0].run("understudy status; journalctl -n 60 -u understudy")))
+        wait_for(SOON, leads).unwrap_or_else(|| {
+            panic!(
+                "nobody serves in sync:\n{}",
+                self.nodes[0].run("understudy status; journalctl -n 60 -u understudy")
+            )
+        })
     }
 }
 
@@ -294,9 +457,14 @@ struct Machine {
 
 impl Machine {
     fn switch_on(&mut self) {
-        let log = File::options().create(true).append(true).open(self.host.dir.with_file_name(format!("{}.log", self.name)));
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.host.dir.with_file_name(format!("{}.log", self.name)));
         let log = log.expect("open the machine's log");
-        let mut boot = self.host.command(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/systemd/boot"));
+        let mut boot = self
+            .host
+            .command(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/systemd/boot"));
         boot.arg(&self.image)
             .arg(&self.host.dir)
             .arg(self.name)
@@ -307,72 +475,141 @@ impl Machine {
     }
 
     fn wait_up(&self) {
-        let up = || self.try_run("systemctl is-system-running").is_some_and(|output| output.status.success()).then_some(());
+        let up = || {
+            self.try_run("systemctl is-system-running")
+                .is_some_and(|output| output.status.success())
+                .then_some(())
+        };
         assert!(wait_for(SOON, up).is_some(), "{} does not start", self.name);
     }
 
     fn wait_off(&mut self) {
         let mut power = self.power.take().expect("it was switched on");
         let off = wait_for(SOON, || power.try_wait().expect("wait for the machine"));
-        assert!(off.is_some_and(|status| status.success()), "{} does not go off: {off:?}", self.name);
+        assert!(
+            off.is_some_and(|status| status.success()),
+            "{} does not go off: {off:?}",
+            self.name
+        );
     }
 
     fn reboot(&self) {
         let before = self.first_process();
         self.run("systemctl reboot");
         let anew = || self.first_process().filter(|first| Some(*first) != before);
-        assert!(wait_for(SOON, anew).is_some(), "{} does not start anew", self.name);
+        assert!(
+            wait_for(SOON, anew).is_some(),
+            "{} does not start anew",
+            self.name
+        );
         self.wait_up();
     }
 
     /// systemd, as this machine numbers it.
     fn first_process(&self) -> Option<i32> {
-        let (nspawn, _) = self.host.processes().into_iter().find(|(_, line)| line.starts_with("systemd-nspawn"))?;
+        let (nspawn, _) = self
+            .host
+            .processes()
+            .into_iter()
+            .find(|(_, line)| line.starts_with("systemd-nspawn"))?;
         only_child(nspawn as u32)
     }
 
     /// Runs in the machine, by its shell. None: it is off.
     fn try_run(&self, line: &str) -> Option<Output> {
         let mut command = Command::new("nsenter");
-        command.args(["-t", &self.first_process()?.to_string(), "-m", "-u", "-i", "-n", "-p", "-C", "-r", "-w"]);
-        command.args(["env", "-i", "HOME=/root", "LC_ALL=C.UTF-8", "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"]);
-        Some(command.args(["sh", "-c", line]).stdin(Stdio::null()).output().expect("run nsenter"))
+        command.args([
+            "-t",
+            &self.first_process()?.to_string(),
+            "-m",
+            "-u",
+            "-i",
+            "-n",
+            "-p",
+            "-C",
+            "-r",
+            "-w",
+        ]);
+        command.args([
+            "env",
+            "-i",
+            "HOME=/root",
+            "LC_ALL=C.UTF-8",
+            "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+        ]);
+        Some(
+            command
+                .args(["sh", "-c", line])
+                .stdin(Stdio::null())
+                .output()
+                .expect("run nsenter"),
+        )
     }
 
     fn run(&self, line: &str) -> String {
-        let output = self.try_run(line).unwrap_or_else(|| panic!("{} is off", self.name));
+        let output = self
+            .try_run(line)
+            .unwrap_or_else(|| panic!("{} is off", self.name));
         let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(output.status.success(), "{}: {line}: {}\n{said}{}", self.name, output.status, String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "{}: {line}: {}\n{said}{}",
+            self.name,
+            output.status,
+            String::from_utf8_lossy(&output.stderr)
+        );
         said
     }
 
     /// Invites the other machine, and gives the code that a person would carry there.
     fn invite(&self) -> String {
         self.run(": > /run/invite; (understudy invite; echo ended with $?) >> /run/invite 2>&1 &");
-        let code =
-            || self.run("cat /run/invite").lines().find_map(|line| Some(line.trim().strip_prefix("understudy join 10.0.0.1 ")?.to_owned()));
+        let code = || {
+            self.run("cat /run/invite").lines().find_map(|line| {
+                Some(
+                    line.trim()
+                        .strip_prefix("understudy join 10.0.0.1 ")?
+                        .to_owned(),
+                )
+            })
+        };
         wait_for(SOON, code).unwrap_or_else(|| panic!("no code: {}", self.run("cat /run/invite")))
     }
 
     /// As a person waits for the prompt: `invite` starts the daemon only after the other machine has joined.
     fn wait_invitation_over(&self) {
         let said = || self.run("cat /run/invite");
-        assert!(wait_for(SOON, || said().contains("ended with 0").then_some(())).is_some(), "{}", said());
+        assert!(
+            wait_for(SOON, || said().contains("ended with 0").then_some(())).is_some(),
+            "{}",
+            said()
+        );
     }
 
     fn serves_in_sync(&self) -> bool {
-        let status = self.try_run("understudy status --json").filter(|output| output.status.success());
-        let status = status.and_then(|output| serde_json::from_slice::<Value>(&output.stdout).ok()).unwrap_or_default();
+        let status = self
+            .try_run("understudy status --json")
+            .filter(|output| output.status.success());
+        let status = status
+            .and_then(|output| serde_json::from_slice::<Value>(&output.stdout).ok())
+            .unwrap_or_default();
         let module = &status["modules"][0];
-        module["state"] == "PRIM" && module["readiness"] == "ready" && module["can_fail_over"]["now"] == true
+        module["state"] == "PRIM"
+            && module["readiness"] == "ready"
+            && module["can_fail_over"]["now"] == true
     }
 
     /// What is wrong leaves these words.
     fn must_be_in_order(&self) {
         let bad = "left-over process|destructive|timed out|SIGKILL|is killed";
         let journal = self.run(&format!("journalctl --no-pager | grep -E '{bad}' || :"));
-        let database = self.run("grep -E 'interrupted|not properly shut down' /var/log/postgresql/*.log || :");
-        assert!(journal.is_empty() && database.is_empty(), "{}:\n{journal}{database}", self.name);
+        let database =
+            self.run("grep -E 'interrupted|not properly shut down' /var/log/postgresql/*.log || :");
+        assert!(
+            journal.is_empty() && database.is_empty(),
+            "{}:\n{journal}{database}",
+            self.name
+        );
     }
 }
 
@@ -394,13 +631,22 @@ struct Notes {
 
 impl Client {
     fn start(hub: &Host) -> Client {
-        let (notes, stop, network) = (Arc::default(), Arc::default(), format!("/proc/{}/ns/net", hub.first_process()));
-        let (noted, stopped): (Arc<Mutex<Notes>>, Arc<AtomicBool>) = (Arc::clone(&notes), Arc::clone(&stop));
+        let (notes, stop, network) = (
+            Arc::default(),
+            Arc::default(),
+            format!("/proc/{}/ns/net", hub.first_process()),
+        );
+        let (noted, stopped): (Arc<Mutex<Notes>>, Arc<AtomicBool>) =
+            (Arc::clone(&notes), Arc::clone(&stop));
         let thread = std::thread::spawn(move || {
             enter(&network).expect("enter the network of a host");
             write_numbers(&noted, &stopped);
         });
-        Client { notes, stop, thread }
+        Client {
+            notes,
+            stop,
+            thread,
+        }
     }
 
     fn notes(&self) -> MutexGuard<'_, Notes> {
@@ -410,7 +656,10 @@ impl Client {
     fn wait_for_more(&self) {
         let before = self.notes().acknowledged.len();
         let more = || (self.notes().acknowledged.len() > before + 20).then_some(());
-        assert!(wait_for(SOON, more).is_some(), "nobody acknowledges anything");
+        assert!(
+            wait_for(SOON, more).is_some(),
+            "nobody acknowledges anything"
+        );
     }
 
     fn take_gap(&self) -> Duration {
@@ -420,7 +669,13 @@ impl Client {
     fn stop(self) -> Vec<u32> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("the client does not panic");
-        std::mem::take(&mut self.notes.lock().expect("no panic under this lock").acknowledged)
+        std::mem::take(
+            &mut self
+                .notes
+                .lock()
+                .expect("no panic under this lock")
+                .acknowledged,
+        )
     }
 }
 
@@ -430,17 +685,30 @@ fn write_numbers(notes: &Mutex<Notes>, stop: &AtomicBool) {
         if stop.load(Ordering::Relaxed) {
             return;
         }
-        let write = |mut database: Database| database.ask(&format!("INSERT INTO numbers VALUES ({number})")).map(|()| database);
+        let write = |mut database: Database| {
+            database
+                .ask(&format!("INSERT INTO numbers VALUES ({number})"))
+                .map(|()| database)
+        };
         let before = connection.is_some();
-        connection = connection.take().map_or_else(Database::connect, Ok).and_then(write).ok();
-        let (mut notes, now) = (notes.lock().expect("no panic under this lock"), Instant::now());
+        connection = connection
+            .take()
+            .map_or_else(Database::connect, Ok)
+            .and_then(write)
+            .ok();
+        let (mut notes, now) = (
+            notes.lock().expect("no panic under this lock"),
+            Instant::now(),
+        );
         if connection.is_none() {
             notes.broken += u32::from(before);
             drop(notes);
             std::thread::sleep(Duration::from_millis(10));
             continue;
         }
-        notes.gap = notes.gap.max(notes.latest.map_or(Duration::ZERO, |latest| now - latest));
+        notes.gap = notes
+            .gap
+            .max(notes.latest.map_or(Duration::ZERO, |latest| now - latest));
         notes.latest = Some(now);
         notes.acknowledged.push(number);
         drop(notes);
@@ -477,7 +745,11 @@ impl Database {
             let mut rest = vec![0; length - 4];
             self.0.read_exact(&mut rest)?;
             match head[0] {
-                b'E' => return Err(io::Error::other(String::from_utf8_lossy(&rest).into_owned())),
+                b'E' => {
+                    return Err(io::Error::other(
+                        String::from_utf8_lossy(&rest).into_owned(),
+                    ));
+                }
                 b'Z' => return Ok(()),
                 _ => {}
             }

@@ -37,19 +37,30 @@ fn main() -> ExitCode {
         return measure();
     }
     let this = std::env::current_exe().expect("this program has a path");
-    let status = Command::new("unshare").arg("--net").arg(this).args(std::env::args().skip(1)).env(INSIDE, "1").status();
+    let status = Command::new("unshare")
+        .arg("--net")
+        .arg(this)
+        .args(std::env::args().skip(1))
+        .env(INSIDE, "1")
+        .status();
     match status {
         Ok(status) if status.success() => ExitCode::SUCCESS,
         Ok(_) => ExitCode::FAILURE,
         Err(why) => {
-            let _ = writeln!(std::io::stderr(), "cannot start `unshare`: {why}; install util-linux");
+            let _ = writeln!(
+                std::io::stderr(),
+                "cannot start `unshare`: {why}; install util-linux"
+            );
             ExitCode::FAILURE
         }
     }
 }
 
 fn measure() -> ExitCode {
-    let rounds = std::env::args().nth(1).map_or(Some(ROUNDS), |count| count.parse().ok()).filter(|rounds| *rounds > 0);
+    let rounds = std::env::args()
+        .nth(1)
+        .map_or(Some(ROUNDS), |count| count.parse().ok())
+        .filter(|rounds| *rounds > 0);
     let Some(rounds) = rounds else {
         let _ = writeln!(std::io::stderr(), "the number of rounds is expected");
         return ExitCode::from(2);
@@ -58,8 +69,11 @@ fn measure() -> ExitCode {
     let _answering: Vec<_> = net.nodes.iter().map(Host::answer).collect();
     let mut out = std::io::stdout().lock();
     let mut missed = false;
-    let _ =
-        writeln!(out, "milliseconds: median, largest of {rounds}; aim: reached within {} of acquire's return, every time", AIM.as_millis());
+    let _ = writeln!(
+        out,
+        "milliseconds: median, largest of {rounds}; aim: reached within {} of acquire's return, every time",
+        AIM.as_millis()
+    );
     for before in [Before::Released, Before::Unplugged, Before::Answering] {
         for address in [wanted("10.0.0.100/24"), wanted("fd00::64/64")] {
             let mut figures = Figures::default();
@@ -77,14 +91,21 @@ fn measure() -> ExitCode {
             );
         }
     }
-    if missed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    if missed {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    }
 }
 
 fn takeover(net: &Net, before: Before, address: &Wanted, from: usize, figures: &mut Figures) {
     let (old, new) = (&net.nodes[from], &net.nodes[1 - from]);
     let ip = address.ip.to_string();
     let holder = old.manager();
-    holder.manager.acquire("pg", std::slice::from_ref(address)).expect("the first node takes it");
+    holder
+        .manager
+        .acquire("pg", std::slice::from_ref(address))
+        .expect("the first node takes it");
     net.client.reaches(&ip, &old.name, Instant::now());
     match before {
         Before::Released => holder.manager.release("pg").expect("it is given up"),
@@ -94,10 +115,15 @@ fn takeover(net: &Net, before: Before, address: &Wanted, from: usize, figures: &
     drop(holder);
     let taker = new.manager();
     let begun = Instant::now();
-    taker.manager.acquire("pg", std::slice::from_ref(address)).expect("the second node takes it");
+    taker
+        .manager
+        .acquire("pg", std::slice::from_ref(address))
+        .expect("the second node takes it");
     let added = Instant::now();
     figures.acquire.push(added - begun);
-    figures.reach.push(net.client.reaches(&ip, &new.name, added));
+    figures
+        .reach
+        .push(net.client.reaches(&ip, &new.name, added));
     taker.manager.release("pg").expect("it is given up");
     if !matches!(before, Before::Released) {
         let nothing = old.ip(&format!("address del {address} dev eth0"));
@@ -105,7 +131,9 @@ fn takeover(net: &Net, before: Before, address: &Wanted, from: usize, figures: &
     }
     if matches!(before, Before::Unplugged) {
         run(&["ip", "link", "set", &old.name, "up"]);
-        support::until("the port works", || run(&["ip", "-d", "link", "show", &old.name]).contains("state forwarding"));
+        support::until("the port works", || {
+            run(&["ip", "-d", "link", "show", &old.name]).contains("state forwarding")
+        });
     }
 }
 

@@ -3,7 +3,9 @@
 use futures_util::TryStreamExt;
 use pnet_base::MacAddr;
 use rtnetlink::Handle;
-use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage};
+use rtnetlink::packet_route::address::{
+    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage,
+};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkLayerType, LinkMessage};
 use rustix::io::Errno;
 use std::io;
@@ -53,7 +55,9 @@ pub struct Snapshot {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FindError {
     /// Nothing is in the address's network.
-    #[error("no interface of this node has an address in its network: give one an address there, or name the interface")]
+    #[error(
+        "no interface of this node has an address in its network: give one an address there, or name the interface"
+    )]
     None,
     /// What is in the network is off.
     #[error("{0}, which has an address in its network, is down: set it up")]
@@ -77,17 +81,26 @@ pub enum FindError {
 impl Snapshot {
     /// The interface called `name`.
     pub fn named(&self, name: &str) -> Option<&Interface> {
-        self.interfaces.iter().find(|interface| interface.name == name)
+        self.interfaces
+            .iter()
+            .find(|interface| interface.name == name)
     }
 
     /// Whether `ip` is on the interface `index`.
     pub fn has(&self, ip: IpAddr, index: u32) -> bool {
-        self.addresses.iter().any(|address| address.ip == ip && address.index == index)
+        self.addresses
+            .iter()
+            .any(|address| address.ip == ip && address.index == index)
     }
 
     /// Where `ip` goes: the interface `named`, else the one that has an address in the same network. Addresses in
     /// `ignored` do not count (other virtual ones, which may be anywhere).
-    pub fn find(&self, ip: IpAddr, named: Option<&str>, ignored: &[IpAddr]) -> Result<&Interface, FindError> {
+    pub fn find(
+        &self,
+        ip: IpAddr,
+        named: Option<&str>,
+        ignored: &[IpAddr],
+    ) -> Result<&Interface, FindError> {
         match named {
             Some(name) => self.find_named(name),
             None => self.find_by_network(ip, ignored),
@@ -96,16 +109,22 @@ impl Snapshot {
 
     /// A link-local address of the interface, to ask neighbours from.
     pub fn link_local(&self, index: u32) -> Option<Ipv6Addr> {
-        self.addresses.iter().filter(|address| address.index == index).find_map(|address| match address.ip {
-            IpAddr::V6(ip) if ip.is_unicast_link_local() => Some(ip),
-            _ => None,
-        })
+        self.addresses
+            .iter()
+            .filter(|address| address.index == index)
+            .find_map(|address| match address.ip {
+                IpAddr::V6(ip) if ip.is_unicast_link_local() => Some(ip),
+                _ => None,
+            })
     }
 
     /// Every Ethernet address of this node: whoever answers from one of these is no stranger. (Linux answers
     /// ARP for all its addresses on every interface of a network.)
     pub fn macs(&self) -> Vec<MacAddr> {
-        self.interfaces.iter().filter_map(|interface| interface.mac).collect()
+        self.interfaces
+            .iter()
+            .filter_map(|interface| interface.mac)
+            .collect()
     }
 
     fn find_named(&self, name: &str) -> Result<&Interface, FindError> {
@@ -113,8 +132,15 @@ impl Snapshot {
             Some(interface) if interface.up => Ok(interface),
             Some(_) => Err(FindError::NamedDown(name.to_owned())),
             None => {
-                let have = self.interfaces.iter().map(|interface| interface.name.clone()).collect();
-                Err(FindError::Unknown { name: name.to_owned(), have })
+                let have = self
+                    .interfaces
+                    .iter()
+                    .map(|interface| interface.name.clone())
+                    .collect();
+                Err(FindError::Unknown {
+                    name: name.to_owned(),
+                    have,
+                })
             }
         }
     }
@@ -125,10 +151,19 @@ impl Snapshot {
         let mut longest = 0;
         let mut down = None;
         for address in &self.addresses {
-            if address.ip == ip || ignored.contains(&address.ip) || !in_network(ip, address.ip, address.prefix) {
+            if address.ip == ip
+                || ignored.contains(&address.ip)
+                || !in_network(ip, address.ip, address.prefix)
+            {
                 continue;
             }
-            let Some(interface) = self.interfaces.iter().find(|interface| interface.index == address.index) else { continue };
+            let Some(interface) = self
+                .interfaces
+                .iter()
+                .find(|interface| interface.index == address.index)
+            else {
+                continue;
+            };
             if interface.loopback {
                 continue;
             }
@@ -140,7 +175,8 @@ impl Snapshot {
                 longest = address.prefix;
                 best.clear();
             }
-            if address.prefix == longest && !best.iter().any(|known| known.index == interface.index) {
+            if address.prefix == longest && !best.iter().any(|known| known.index == interface.index)
+            {
                 best.push(interface);
             }
         }
@@ -148,7 +184,12 @@ impl Snapshot {
             ([one], _) => Ok(one),
             ([], Some(name)) => Err(FindError::Down(name)),
             ([], None) => Err(FindError::None),
-            (several, _) => Err(FindError::Several(several.iter().map(|interface| interface.name.clone()).collect())),
+            (several, _) => Err(FindError::Several(
+                several
+                    .iter()
+                    .map(|interface| interface.name.clone())
+                    .collect(),
+            )),
         }
     }
 }
@@ -156,8 +197,12 @@ impl Snapshot {
 /// Whether `ip` lies in the network of `other`. A prefix of 0 or of all bits is no network.
 pub fn in_network(ip: IpAddr, other: IpAddr, prefix: u8) -> bool {
     match (ip, other) {
-        (IpAddr::V4(a), IpAddr::V4(b)) => (1..32).contains(&prefix) && (a.to_bits() ^ b.to_bits()) >> (32 - prefix) == 0,
-        (IpAddr::V6(a), IpAddr::V6(b)) => (1..128).contains(&prefix) && (a.to_bits() ^ b.to_bits()) >> (128 - prefix) == 0,
+        (IpAddr::V4(a), IpAddr::V4(b)) => {
+            (1..32).contains(&prefix) && (a.to_bits() ^ b.to_bits()) >> (32 - prefix) == 0
+        }
+        (IpAddr::V6(a), IpAddr::V6(b)) => {
+            (1..128).contains(&prefix) && (a.to_bits() ^ b.to_bits()) >> (128 - prefix) == 0
+        }
         _ => false,
     }
 }
@@ -192,7 +237,10 @@ pub(crate) struct Netlink {
 impl Netlink {
     pub(crate) fn open() -> Result<Netlink, AddressError> {
         let (connection, handle, _) = rtnetlink::new_connection()?;
-        Ok(Netlink { handle, serving: tokio::spawn(connection) })
+        Ok(Netlink {
+            handle,
+            serving: tokio::spawn(connection),
+        })
     }
 
     pub(crate) async fn index(&self, interface: &str) -> Result<u32, AddressError> {
@@ -200,7 +248,9 @@ impl Netlink {
         match found.try_next().await {
             Ok(Some(link)) => Ok(link.header.index),
             Ok(None) => Err(AddressError::NoInterface(interface.to_owned())),
-            Err(why) if is(&why, Errno::NODEV) => Err(AddressError::NoInterface(interface.to_owned())),
+            Err(why) if is(&why, Errno::NODEV) => {
+                Err(AddressError::NoInterface(interface.to_owned()))
+            }
             Err(why) => Err(why.into()),
         }
     }
@@ -217,7 +267,10 @@ impl Netlink {
         while let Some(message) = found.try_next().await? {
             addresses.extend(assigned(&message));
         }
-        Ok(Snapshot { interfaces, addresses })
+        Ok(Snapshot {
+            interfaces,
+            addresses,
+        })
     }
 }
 
@@ -233,16 +286,25 @@ pub(crate) fn is(error: &rtnetlink::Error, errno: Errno) -> bool {
 }
 
 fn interface(link: &LinkMessage) -> Option<Interface> {
-    let name = link.attributes.iter().find_map(|attribute| match attribute {
-        LinkAttribute::IfName(name) => Some(name.clone()),
-        _ => None,
-    })?;
+    let name = link
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            LinkAttribute::IfName(name) => Some(name.clone()),
+            _ => None,
+        })?;
     let flags = link.header.flags;
-    let mac = link.attributes.iter().find_map(|attribute| match attribute {
-        LinkAttribute::Address(bytes) => <[u8; 6]>::try_from(bytes.as_slice()).ok().map(MacAddr::from),
-        _ => None,
-    });
-    let ethernet = link.header.link_layer_type == LinkLayerType::Ether && !flags.contains(LinkFlags::Noarp);
+    let mac = link
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            LinkAttribute::Address(bytes) => <[u8; 6]>::try_from(bytes.as_slice())
+                .ok()
+                .map(MacAddr::from),
+            _ => None,
+        });
+    let ethernet =
+        link.header.link_layer_type == LinkLayerType::Ether && !flags.contains(LinkFlags::Noarp);
     Some(Interface {
         name,
         index: link.header.index,
@@ -254,7 +316,8 @@ fn interface(link: &LinkMessage) -> Option<Interface> {
 }
 
 fn assigned(message: &AddressMessage) -> Option<Assigned> {
-    let (mut address, mut local, mut broadcast, mut flags) = (None, None, None, AddressFlags::empty());
+    let (mut address, mut local, mut broadcast, mut flags) =
+        (None, None, None, AddressFlags::empty());
     for attribute in &message.attributes {
         match attribute {
             AddressAttribute::Address(ip) => address = Some(*ip),
@@ -269,7 +332,8 @@ fn assigned(message: &AddressMessage) -> Option<Assigned> {
         ip: local.or(address)?,
         prefix: message.header.prefix_len,
         index: message.header.index,
-        secondary: message.header.flags.contains(AddressHeaderFlags::Secondary) && address.is_some_and(|ip: IpAddr| ip.is_ipv4()),
+        secondary: message.header.flags.contains(AddressHeaderFlags::Secondary)
+            && address.is_some_and(|ip: IpAddr| ip.is_ipv4()),
         usable: !flags.intersects(AddressFlags::Tentative | AddressFlags::Dadfailed),
         broadcast,
     })
@@ -284,16 +348,35 @@ mod tests {
     }
 
     fn interface(name: &str, index: u32, up: bool) -> Interface {
-        Interface { name: name.into(), index, mac: None, up, carrier: up, loopback: name == "lo" }
+        Interface {
+            name: name.into(),
+            index,
+            mac: None,
+            up,
+            carrier: up,
+            loopback: name == "lo",
+        }
     }
 
     fn assigned(text: &str, prefix: u8, index: u32) -> Assigned {
-        Assigned { ip: ip(text), prefix, index, secondary: false, usable: true, broadcast: None }
+        Assigned {
+            ip: ip(text),
+            prefix,
+            index,
+            secondary: false,
+            usable: true,
+            broadcast: None,
+        }
     }
 
     fn node() -> Snapshot {
         Snapshot {
-            interfaces: vec![interface("lo", 1, true), interface("eth0", 2, true), interface("eth1", 3, true), interface("eth2", 4, false)],
+            interfaces: vec![
+                interface("lo", 1, true),
+                interface("eth0", 2, true),
+                interface("eth1", 3, true),
+                interface("eth2", 4, false),
+            ],
             addresses: vec![
                 assigned("127.0.0.1", 8, 1),
                 assigned("10.0.0.1", 24, 2),
@@ -312,8 +395,15 @@ mod tests {
         assert_eq!(node.find(ip("10.0.1.100"), None, &[]).unwrap().name, "eth1");
         assert_eq!(node.find(ip("fd00::64"), None, &[]).unwrap().name, "eth0");
         assert_eq!(node.find(ip("10.5.0.1"), None, &[]), Err(FindError::None));
-        assert_eq!(node.find(ip("127.0.0.9"), None, &[]), Err(FindError::None), "loopback leads nowhere");
-        assert_eq!(node.find(ip("10.9.0.100"), None, &[]), Err(FindError::Down("eth2".into())));
+        assert_eq!(
+            node.find(ip("127.0.0.9"), None, &[]),
+            Err(FindError::None),
+            "loopback leads nowhere"
+        );
+        assert_eq!(
+            node.find(ip("10.9.0.100"), None, &[]),
+            Err(FindError::Down("eth2".into()))
+        );
     }
 
     #[test]
@@ -322,9 +412,21 @@ mod tests {
         node.addresses.push(assigned("10.0.200.1", 16, 3));
         assert_eq!(node.find(ip("10.0.0.100"), None, &[]).unwrap().name, "eth0");
         node.addresses.push(assigned("10.0.0.7", 24, 3));
-        assert_eq!(node.find(ip("10.0.0.100"), None, &[]), Err(FindError::Several(vec!["eth0".into(), "eth1".into()])));
-        assert_eq!(node.find(ip("10.0.0.100"), Some("eth1"), &[]).unwrap().name, "eth1");
-        assert_eq!(node.find(ip("10.0.0.100"), None, &[ip("10.0.0.7")]).unwrap().name, "eth0", "a virtual one shows nothing");
+        assert_eq!(
+            node.find(ip("10.0.0.100"), None, &[]),
+            Err(FindError::Several(vec!["eth0".into(), "eth1".into()]))
+        );
+        assert_eq!(
+            node.find(ip("10.0.0.100"), Some("eth1"), &[]).unwrap().name,
+            "eth1"
+        );
+        assert_eq!(
+            node.find(ip("10.0.0.100"), None, &[ip("10.0.0.7")])
+                .unwrap()
+                .name,
+            "eth0",
+            "a virtual one shows nothing"
+        );
     }
 
     #[test]
@@ -337,10 +439,22 @@ mod tests {
     #[test]
     fn names() {
         let node = node();
-        assert_eq!(node.find(ip("192.0.2.1"), Some("eth0"), &[]).unwrap().index, 2);
-        assert_eq!(node.find(ip("192.0.2.1"), Some("eth2"), &[]), Err(FindError::NamedDown("eth2".into())));
-        let why = node.find(ip("192.0.2.1"), Some("eth7"), &[]).unwrap_err().to_string();
-        assert_eq!(why, "there is no interface eth7: this node has lo, eth0, eth1, eth2");
+        assert_eq!(
+            node.find(ip("192.0.2.1"), Some("eth0"), &[]).unwrap().index,
+            2
+        );
+        assert_eq!(
+            node.find(ip("192.0.2.1"), Some("eth2"), &[]),
+            Err(FindError::NamedDown("eth2".into()))
+        );
+        let why = node
+            .find(ip("192.0.2.1"), Some("eth7"), &[])
+            .unwrap_err()
+            .to_string();
+        assert_eq!(
+            why,
+            "there is no interface eth7: this node has lo, eth0, eth1, eth2"
+        );
     }
 
     #[test]
@@ -349,7 +463,10 @@ mod tests {
         assert!(!in_network(ip("10.0.1.9"), ip("10.0.0.1"), 24));
         assert!(!in_network(ip("10.0.0.1"), ip("10.0.0.1"), 32));
         assert!(!in_network(ip("10.0.0.1"), ip("10.0.0.1"), 0));
-        assert!(!in_network(ip("10.0.0.1"), ip("10.0.0.1"), 200), "nonsense is no network");
+        assert!(
+            !in_network(ip("10.0.0.1"), ip("10.0.0.1"), 200),
+            "nonsense is no network"
+        );
         assert!(!in_network(ip("fd00::1"), ip("10.0.0.1"), 24));
         assert!(in_network(ip("fd00::ffff:1"), ip("fd00::1"), 64));
     }

@@ -22,7 +22,13 @@ fn both() -> Vec<Wanted> {
 fn rival(node: &mut Node, ip: &str, from: &Host) -> bool {
     let (ip, from): (IpAddr, _) = (ip.parse().unwrap(), from.mac());
     node.event(|event| match event {
-        Event::RivalSeen { ip: seen, mac, held, interface, module } if *seen == ip && *mac == from => {
+        Event::RivalSeen {
+            ip: seen,
+            mac,
+            held,
+            interface,
+            module,
+        } if *seen == ip && *mac == from => {
             assert_eq!((interface.as_str(), module.as_str()), ("eth0", "pg"));
             Some(*held)
         }
@@ -32,12 +38,17 @@ fn rival(node: &mut Node, ip: &str, from: &Host) -> bool {
 
 fn lost(node: &mut Node, ip: &str, reason: Reason) {
     let ip: IpAddr = ip.parse().unwrap();
-    node.event(|event| matches!(event, Event::Lost(held) if held.ip == ip && held.lost == Some(reason)).then_some(()));
+    node.event(|event| {
+        matches!(event, Event::Lost(held) if held.ip == ip && held.lost == Some(reason))
+            .then_some(())
+    });
 }
 
 fn restored(node: &mut Node, ip: &str) {
     let ip: IpAddr = ip.parse().unwrap();
-    node.event(|event| matches!(event, Event::Restored(held) if held.ip == ip && held.lost.is_none()).then_some(()));
+    node.event(|event| {
+        matches!(event, Event::Restored(held) if held.ip == ip && held.lost.is_none()).then_some(())
+    });
 }
 
 /// The daemon of the other node died, its kernel did not: it answers for the addresses.
@@ -46,9 +57,15 @@ fn a_rival_before_the_takeover() {
     in_own_network("a_rival_before_the_takeover", || {
         for ip in [V4, V6] {
             let net = Net::new(2);
-            let [dead, node] = &net.nodes[..] else { unreachable!() };
+            let [dead, node] = &net.nodes[..] else {
+                unreachable!()
+            };
             let _answering: Vec<_> = net.nodes.iter().map(Host::answer).collect();
-            let one = if ip == V4 { wanted("10.0.0.100/24") } else { wanted("fd00::64/64") };
+            let one = if ip == V4 {
+                wanted("10.0.0.100/24")
+            } else {
+                wanted("fd00::64/64")
+            };
             let nodad = if ip == V4 { "" } else { " nodad" };
             dead.ip(&format!("address add {one} dev eth0{nodad}"));
             let mut manager = node.manager();
@@ -70,7 +87,9 @@ fn a_rival_before_the_takeover() {
 fn a_rival_later() {
     in_own_network("a_rival_later", || {
         let net = Net::new(2);
-        let [node, other] = &net.nodes[..] else { unreachable!() };
+        let [node, other] = &net.nodes[..] else {
+            unreachable!()
+        };
         let _answering: Vec<_> = net.nodes.iter().map(Host::answer).collect();
         let mut manager = node.manager();
         manager.manager.acquire("pg", &both()).unwrap();
@@ -85,7 +104,9 @@ fn a_rival_later() {
                 socket.send(&frame).unwrap();
             }
             assert!(rival(&mut manager, ip, other), "it was held");
-            until("the client is told the truth again", || net.client.neighbor(ip) == node.mac().to_string());
+            until("the client is told the truth again", || {
+                net.client.neighbor(ip) == node.mac().to_string()
+            });
             net.client.reaches(ip, "node1", std::time::Instant::now());
         }
     });
@@ -100,7 +121,9 @@ fn both_claim() {
         for node in &managers {
             node.manager.acquire("pg", &both()).unwrap();
         }
-        let [first, second] = &mut managers[..] else { unreachable!() };
+        let [first, second] = &mut managers[..] else {
+            unreachable!()
+        };
         // In any order: one hears them as they come.
         for (node, other) in [(first, &net.nodes[1]), (second, &net.nodes[0])] {
             let mut missing: Vec<IpAddr> = [V4, V6].map(|ip| ip.parse().unwrap()).to_vec();
@@ -130,7 +153,10 @@ fn a_deleted_address_is_put_back_or_reported() {
         let node = &net.nodes[0];
         let mut manager = node.manager();
         let mut all = both();
-        all.push(Wanted { on_loss: OnLoss::Fail, ..wanted("10.0.0.101/24") });
+        all.push(Wanted {
+            on_loss: OnLoss::Fail,
+            ..wanted("10.0.0.101/24")
+        });
         manager.manager.acquire("pg", &all).unwrap();
         for (address, ip) in [("10.0.0.100/24", V4), ("fd00::64/64", V6)] {
             node.ip(&format!("address del {address} dev eth0"));
@@ -146,7 +172,12 @@ fn a_deleted_address_is_put_back_or_reported() {
         restored(&mut manager, V4);
         assert!(!node.has("10.0.0.101"));
         let held = manager.manager.held().unwrap();
-        assert_eq!(held.iter().filter(|held| held.lost == Some(Reason::Deleted)).count(), 1);
+        assert_eq!(
+            held.iter()
+                .filter(|held| held.lost == Some(Reason::Deleted))
+                .count(),
+            1
+        );
         manager.manager.release("pg").unwrap();
         assert!(!node.has(V4) && !node.has(V6) && !node.record().exists());
     });
@@ -159,8 +190,23 @@ fn an_interface_goes_and_comes() {
         let node = &net.nodes[0];
         let _answering = node.answer();
         let mut manager = node.manager();
-        manager.manager.acquire("pg", &[wanted("10.0.0.100/24"), Wanted { on_loss: OnLoss::Fail, ..wanted("10.0.0.101/24") }]).unwrap();
-        manager.manager.acquire("web", &[wanted("fd00::64/64")]).unwrap();
+        manager
+            .manager
+            .acquire(
+                "pg",
+                &[
+                    wanted("10.0.0.100/24"),
+                    Wanted {
+                        on_loss: OnLoss::Fail,
+                        ..wanted("10.0.0.101/24")
+                    },
+                ],
+            )
+            .unwrap();
+        manager
+            .manager
+            .acquire("web", &[wanted("fd00::64/64")])
+            .unwrap();
 
         node.ip("link set eth0 down");
         lost(&mut manager, V4, Reason::InterfaceDown);
@@ -200,8 +246,14 @@ fn an_interface_is_made_again() {
         };
         make();
         let mut manager = node.manager();
-        let spare = |text: &str| Wanted { interface: Some("spare".into()), ..wanted(text) };
-        manager.manager.acquire("pg", &[spare("192.0.2.7/24"), spare("2001:db8::7/64")]).unwrap();
+        let spare = |text: &str| Wanted {
+            interface: Some("spare".into()),
+            ..wanted(text)
+        };
+        manager
+            .manager
+            .acquire("pg", &[spare("192.0.2.7/24"), spare("2001:db8::7/64")])
+            .unwrap();
         node.ip("link del spare");
         lost(&mut manager, "192.0.2.7", Reason::InterfaceGone);
         make();
@@ -231,8 +283,14 @@ fn a_dead_daemons_addresses() {
         node.ip("address add 10.0.0.200/24 dev eth0");
         let mut daemon = node.inside(|| {
             let mut command = Command::new(std::env::current_exe().unwrap());
-            command.args(["--exact", "a_dead_daemons_addresses", "--nocapture"]).env(DAEMON, node.record());
-            command.stderr(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap()
+            command
+                .args(["--exact", "a_dead_daemons_addresses", "--nocapture"])
+                .env(DAEMON, node.record());
+            command
+                .stderr(Stdio::piped())
+                .stdout(Stdio::null())
+                .spawn()
+                .unwrap()
         });
         daemon.stderr.take().unwrap().read_exact(&mut [0]).unwrap();
         daemon.kill().unwrap();
@@ -241,16 +299,30 @@ fn a_dead_daemons_addresses() {
             assert!(node.has(ip), "the kernel keeps {ip}");
         }
         node.ip("address del 10.0.0.102/32 dev eth0"); // gone already
-        let mut removed: Vec<String> =
-            node.inside(|| Manager::clean_stale(&node.record()).unwrap()).iter().map(|address| address.ip.to_string()).collect();
+        let mut removed: Vec<String> = node
+            .inside(|| Manager::clean_stale(&node.record()).unwrap())
+            .iter()
+            .map(|address| address.ip.to_string())
+            .collect();
         removed.sort();
         assert_eq!(removed, [V4, V6]);
         assert!(!node.has(V4) && !node.has(V6) && !node.record().exists());
-        assert!(node.has("10.0.0.200") && node.has("10.0.0.11") && node.has("fd00::11"), "others' addresses stay");
-        assert_eq!(node.inside(|| Manager::clean_stale(&node.record()).unwrap()), []);
+        assert!(
+            node.has("10.0.0.200") && node.has("10.0.0.11") && node.has("fd00::11"),
+            "others' addresses stay"
+        );
+        assert_eq!(
+            node.inside(|| Manager::clean_stale(&node.record()).unwrap()),
+            []
+        );
         std::fs::write(node.record(), "{\"version\": 9}").unwrap();
-        let told = Manager::clean_stale(&node.record()).unwrap_err().to_string();
-        assert!(told.contains("version is 9") && told.contains("by hand"), "{told}");
+        let told = Manager::clean_stale(&node.record())
+            .unwrap_err()
+            .to_string();
+        assert!(
+            told.contains("version is 9") && told.contains("by hand"),
+            "{told}"
+        );
     });
 }
 
@@ -261,9 +333,18 @@ fn connections_are_reset() {
         let net = Net::new(1);
         let node = &net.nodes[0];
         let mut manager = node.manager();
-        let reset = |text: &str| Wanted { reset_connections: true, ..wanted(text) };
-        manager.manager.acquire("pg", &[reset("10.0.0.100/24"), reset("fd00::64/64")]).unwrap();
-        manager.manager.acquire("other", &[wanted("10.0.0.101/24")]).unwrap();
+        let reset = |text: &str| Wanted {
+            reset_connections: true,
+            ..wanted(text)
+        };
+        manager
+            .manager
+            .acquire("pg", &[reset("10.0.0.100/24"), reset("fd00::64/64")])
+            .unwrap();
+        manager
+            .manager
+            .acquire("other", &[wanted("10.0.0.101/24")])
+            .unwrap();
         let listener = node.inside(|| TcpListener::bind("[::]:7001").unwrap()); // speaks IPv4 as well
         let connect = |ip: &str| {
             let to = SocketAddr::new(ip.parse().unwrap(), 7001);
@@ -275,8 +356,14 @@ fn connections_are_reset() {
         let (mut kept, mut kept_there) = connect("10.0.0.101");
         manager.manager.release("pg").unwrap();
         for (stream, there) in &mut given_up {
-            assert_eq!(stream.read(&mut [0]).unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
-            assert!(there.write(b"x").is_err(), "the server's end is closed as well");
+            assert_eq!(
+                stream.read(&mut [0]).unwrap_err().kind(),
+                std::io::ErrorKind::ConnectionReset
+            );
+            assert!(
+                there.write(b"x").is_err(),
+                "the server's end is closed as well"
+            );
         }
         for _ in 0..2 {
             let count = manager.event(|event| match event {
@@ -297,44 +384,89 @@ fn refusals_leave_nothing() {
         let net = Net::new(1);
         let node = &net.nodes[0];
         node.ip("link add twin type veth peer name twin-end");
-        for command in
-            ["link set twin up", "link set twin-end up", "address add 10.0.7.1/24 dev twin", "address add 10.0.7.2/24 dev twin-end"]
-        {
+        for command in [
+            "link set twin up",
+            "link set twin-end up",
+            "address add 10.0.7.1/24 dev twin",
+            "address add 10.0.7.2/24 dev twin-end",
+        ] {
             node.ip(command);
         }
         let mut manager = node.manager();
         let good = wanted("10.0.0.100/24");
-        let on = |name: &str| Wanted { interface: Some(name.into()), ..wanted("10.0.0.101/24") };
+        let on = |name: &str| Wanted {
+            interface: Some(name.into()),
+            ..wanted("10.0.0.101/24")
+        };
         for (bad, why) in [
             (wanted("192.0.2.1/24"), "name the interface"),
             (wanted("10.0.7.9/24"), "twin-end"),
-            (on("nowhere"), "there is no interface nowhere: this node has lo"),
-            (Wanted { prefix: 77, ..wanted("10.0.0.101/24") }, "1 to 32"),
+            (
+                on("nowhere"),
+                "there is no interface nowhere: this node has lo",
+            ),
+            (
+                Wanted {
+                    prefix: 77,
+                    ..wanted("10.0.0.101/24")
+                },
+                "1 to 32",
+            ),
             (good.clone(), "twice"),
         ] {
-            let told = manager.manager.acquire("pg", &[good.clone(), bad]).unwrap_err().to_string();
+            let told = manager
+                .manager
+                .acquire("pg", &[good.clone(), bad])
+                .unwrap_err()
+                .to_string();
             assert!(told.contains(why), "{told}");
             assert_eq!(manager.manager.held().unwrap(), []);
         }
         // The kernel refuses the second one: the first goes again.
         node.sysctl("ipv6/conf/twin/disable_ipv6", "1");
-        let no_ipv6 = Wanted { interface: Some("twin".into()), ..wanted("fd00:7::9/64") };
-        let told = manager.manager.acquire("pg", &[good.clone(), no_ipv6]).unwrap_err();
-        assert!(matches!(&told, VipError::Address { interface, .. } if interface == "twin"), "{told}");
+        let no_ipv6 = Wanted {
+            interface: Some("twin".into()),
+            ..wanted("fd00:7::9/64")
+        };
+        let told = manager
+            .manager
+            .acquire("pg", &[good.clone(), no_ipv6])
+            .unwrap_err();
+        assert!(
+            matches!(&told, VipError::Address { interface, .. } if interface == "twin"),
+            "{told}"
+        );
         assert_eq!(manager.manager.held().unwrap(), []);
         assert!(!node.record().exists());
         assert!(!node.has(V4), "the first one is still there");
-        assert!(manager.told().is_empty(), "nothing happened: {:?}", manager.seen);
+        assert!(
+            manager.told().is_empty(),
+            "nothing happened: {:?}",
+            manager.seen
+        );
 
         // Two interfaces, two modules; the same again is no error; another's is.
-        let both = [good.clone(), Wanted { interface: Some("twin".into()), ..wanted("10.0.7.9/24") }];
+        let both = [
+            good.clone(),
+            Wanted {
+                interface: Some("twin".into()),
+                ..wanted("10.0.7.9/24")
+            },
+        ];
         manager.manager.acquire("pg", &both).unwrap();
         manager.manager.acquire("pg", &both).unwrap();
-        let told = manager.manager.acquire("web", &[good]).unwrap_err().to_string();
+        let told = manager
+            .manager
+            .acquire("web", &[good])
+            .unwrap_err()
+            .to_string();
         assert!(told.contains("belongs to module pg"), "{told}");
         assert_eq!(manager.manager.held().unwrap().len(), 2);
         let recorded = std::fs::read_to_string(node.record()).unwrap();
-        assert!(recorded.contains("\"version\": 1") && recorded.contains("10.0.7.9"), "{recorded}");
+        assert!(
+            recorded.contains("\"version\": 1") && recorded.contains("10.0.7.9"),
+            "{recorded}"
+        );
         manager.manager.release("nobody").unwrap();
         manager.manager.release("pg").unwrap();
         assert_eq!(manager.manager.held().unwrap(), []);
@@ -366,8 +498,14 @@ fn a_listener_may_call_back() {
         let place: Arc<OnceLock<Manager>> = Arc::default();
         let (inner, (sender, counts)) = (place.clone(), std::sync::mpsc::channel());
         let record = node.record();
-        let manager =
-            node.inside(|| Manager::new(&record, move |_| sender.send(inner.wait().held().unwrap().len()).unwrap_or_default()).unwrap());
+        let manager = node.inside(|| {
+            Manager::new(&record, move |_| {
+                sender
+                    .send(inner.wait().held().unwrap().len())
+                    .unwrap_or_default()
+            })
+            .unwrap()
+        });
         shared_between_threads(&manager);
         manager.acquire("pg", &both()).unwrap();
         // Only now the listener goes on.

@@ -28,14 +28,26 @@ const AGAIN: &str = "swap: until the pair can fail over again";
 
 /// What happens in a round under the profile `lan`, in this order: each leaves the pair in sync.
 const EVENTS: [(&str, Event); 9] = [
-    ("application killed: first write after its restart in place", Event::ApplicationRestarts),
-    ("application killed too often: first write on the other node", Event::ApplicationMoves),
-    ("engine killed: first write on the other node", Event::EngineKilled),
+    (
+        "application killed: first write after its restart in place",
+        Event::ApplicationRestarts,
+    ),
+    (
+        "application killed too often: first write on the other node",
+        Event::ApplicationMoves,
+    ),
+    (
+        "engine killed: first write on the other node",
+        Event::EngineKilled,
+    ),
     ("planned swap: writes stop", Event::Swap),
     ("secondary gone: writes stall", Event::SecondaryGone),
     ("secondary stopped: writes stall", Event::SecondaryStopped),
     ("link cut, witness reached: writes stall", Event::LinkCut),
-    ("witness away, then secondary gone: writes stall", Event::WitnessAway),
+    (
+        "witness away, then secondary gone: writes stall",
+        Event::WitnessAway,
+    ),
     (HOST, Event::HostGone),
 ];
 const HOST: &str = "host gone: first write on the other node";
@@ -164,10 +176,22 @@ impl Stage {
     pub fn new(profile: &'static str) -> Result<Stage> {
         let lab = Lab::new(profile);
         // One restart in place, then the other node: both are measured.
-        let setup = Setup { profile, witness: true, max_restarts: 1, ..Setup::default() };
+        let setup = Setup {
+            profile,
+            witness: true,
+            max_restarts: 1,
+            ..Setup::default()
+        };
         let site = said(&lab, || Site::in_sync(&lab, setup))?;
         let rng = Rng::new(tests::rng::seed(profile));
-        Ok(Stage { site, leader: 0, again: Duration::ZERO, lab, rng, threads: 0 })
+        Ok(Stage {
+            site,
+            leader: 0,
+            again: Duration::ZERO,
+            lab,
+            rng,
+            threads: 0,
+        })
     }
 
     /// One round under load, and the judgement of the ledger.
@@ -176,7 +200,14 @@ impl Stage {
         said(&lab, || {
             let address = SocketAddr::from((self.site.virtual_address(), PORT));
             let seed = self.rng.number();
-            let clients = Clients::patient(self.site.hub.first_process(), address, (PATIENCE, Duration::ZERO), self.threads, THREADS, seed);
+            let clients = Clients::patient(
+                self.site.hub.first_process(),
+                address,
+                (PATIENCE, Duration::ZERO),
+                self.threads,
+                THREADS,
+                seed,
+            );
             clients.wait_more(50, LIMIT);
             work(self, &clients);
             let before = std::mem::replace(&mut self.threads, clients.threads);
@@ -192,7 +223,9 @@ impl Stage {
 
     /// Some moment of the load.
     pub fn chance(&mut self) {
-        std::thread::sleep(Duration::from_micros(self.rng.below(PHASE.as_micros() as u64)));
+        std::thread::sleep(Duration::from_micros(
+            self.rng.below(PHASE.as_micros() as u64),
+        ));
     }
 }
 
@@ -206,7 +239,14 @@ fn thread(register: Register) -> usize {
 pub fn many(name: &str, modules: usize, limit: Duration) -> Result<(Arc<Lab>, Site)> {
     let lab = Lab::new(name);
     let site = said(&lab, || {
-        let mut site = Site::prepare(&lab, Setup { modules, witness: true, ..Setup::default() });
+        let mut site = Site::prepare(
+            &lab,
+            Setup {
+                modules,
+                witness: true,
+                ..Setup::default()
+            },
+        );
         site.many_first_start(limit);
         site
     })?;
@@ -217,7 +257,10 @@ pub fn many(name: &str, modules: usize, limit: Duration) -> Result<(Arc<Lab>, Si
 pub fn said<T>(lab: &Lab, work: impl FnOnce() -> T) -> Result<T> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| {
         lab.print_logs();
-        let text = panic.downcast_ref::<String>().cloned().or_else(|| panic.downcast_ref::<&str>().map(|&text| text.to_owned()));
+        let text = panic
+            .downcast_ref::<String>()
+            .cloned()
+            .or_else(|| panic.downcast_ref::<&str>().map(|&text| text.to_owned()));
         anyhow!("{}", text.unwrap_or_else(|| "it failed".into()))
     })
 }
@@ -256,7 +299,10 @@ impl Stage {
         };
         // In place once more, whatever failed before; after the first of two failures it counts.
         if event != Event::ApplicationRestarts {
-            self.site.nodes.iter().for_each(|node| drop(node.order_here("reset")));
+            self.site
+                .nodes
+                .iter()
+                .for_each(|node| drop(node.order_here("reset")));
         }
         self.site.wait_roles(self.leader);
         eprintln!("  {event:?}: {:.3} s", took.as_secs_f64());
@@ -277,7 +323,11 @@ impl Stage {
     /// The moment when a process of the leader's was killed.
     fn kill(&self, what: &str) -> Instant {
         let node = &self.site.nodes[self.leader];
-        let pid = if what == "engine" { node.engine() } else { node.application() };
+        let pid = if what == "engine" {
+            node.engine()
+        } else {
+            node.application()
+        };
         let pid = pid.unwrap_or_else(|| panic!("no {what} on {}", node.name));
         let now = Instant::now();
         kill(pid, Signal::KILL);
@@ -285,7 +335,11 @@ impl Stage {
     }
 
     /// From an event at the leader until the other node acknowledges.
-    fn moves(&mut self, clients: &Clients, happens: impl FnOnce(&mut Stage) -> Instant) -> Duration {
+    fn moves(
+        &mut self,
+        clients: &Clients,
+        happens: impl FnOnce(&mut Stage) -> Instant,
+    ) -> Duration {
         self.begin(clients);
         let next = 1 - self.leader;
         let began = happens(self);
@@ -299,7 +353,10 @@ impl Stage {
     fn stall(&self, clients: &Clients) -> Duration {
         clients.wait_by(self.name(self.leader), OVER, LIMIT);
         let tally = clients.tally();
-        assert!(!tally.first.contains_key(self.name(1 - self.leader)), "the secondary acknowledged");
+        assert!(
+            !tally.first.contains_key(self.name(1 - self.leader)),
+            "the secondary acknowledged"
+        );
         tally.gap
     }
 
@@ -354,7 +411,8 @@ impl Stage {
     fn witness_away(&mut self, clients: &Clients) -> Duration {
         let second = 1 - self.leader;
         self.site.kill_witness();
-        let away = |shown: &serde_json::Value| shown["can_fail_over"]["reason_code"] == "quorum_away";
+        let away =
+            |shown: &serde_json::Value| shown["can_fail_over"]["reason_code"] == "quorum_away";
         self.site.nodes[self.leader].wait("knowing that the witness is away", LIMIT, away);
         self.begin(clients);
         self.site.power_off(second);
@@ -399,7 +457,22 @@ impl Load for Together {
     }
 
     fn metrics(&self) -> &'static [Metric] {
-        &const { [Metric { name: FIRST, unit: "s" }, Metric { name: LAST, unit: "s" }, Metric { name: TOGETHER_AGAIN, unit: "s" }] }
+        &const {
+            [
+                Metric {
+                    name: FIRST,
+                    unit: "s",
+                },
+                Metric {
+                    name: LAST,
+                    unit: "s",
+                },
+                Metric {
+                    name: TOGETHER_AGAIN,
+                    unit: "s",
+                },
+            ]
+        }
     }
 
     fn aims(&self) -> &'static [Aim] {
@@ -429,14 +502,24 @@ impl Load for Together {
     fn run(&mut self, _: &mut Rig, _: Column) -> Result<Readings> {
         let (lab, site, modules) = self.all.as_mut().context("it was prepared")?;
         said(lab, || {
-            let clients: Vec<_> = (0..*modules).map(|number| site.clients_of(number, TOGETHER_PATIENCE, Duration::ZERO)).collect();
-            clients.iter().for_each(|clients| clients.wait_by("a", 20, TOGETHER_LIMIT));
+            let clients: Vec<_> = (0..*modules)
+                .map(|number| site.clients_of(number, TOGETHER_PATIENCE, Duration::ZERO))
+                .collect();
+            clients
+                .iter()
+                .for_each(|clients| clients.wait_by("a", 20, TOGETHER_LIMIT));
             clients.iter().for_each(tests::cluster::Clients::mark);
             let began = Instant::now();
             site.power_off(0);
-            clients.iter().for_each(|clients| clients.wait_by("b", 1, TOGETHER_LIMIT));
-            let times = clients.iter().map(|clients| (clients.tally().first["b"] - began).as_secs_f64());
-            let (first, last) = times.fold((f64::MAX, 0.0_f64), |(first, last), time| (first.min(time), last.max(time)));
+            clients
+                .iter()
+                .for_each(|clients| clients.wait_by("b", 1, TOGETHER_LIMIT));
+            let times = clients
+                .iter()
+                .map(|clients| (clients.tally().first["b"] - began).as_secs_f64());
+            let (first, last) = times.fold((f64::MAX, 0.0_f64), |(first, last), time| {
+                (first.min(time), last.max(time))
+            });
             let returned = Instant::now();
             site.power_on(0);
             site.wait_all_on(1);

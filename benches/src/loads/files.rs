@@ -35,7 +35,10 @@ impl Numbers {
 
     /// Bytes that do not compress.
     pub fn bytes(&mut self, len: usize) -> Vec<u8> {
-        (0..len.div_ceil(8)).flat_map(|_| self.below(u64::MAX).to_le_bytes()).take(len).collect()
+        (0..len.div_ceil(8))
+            .flat_map(|_| self.below(u64::MAX).to_le_bytes())
+            .take(len)
+            .collect()
     }
 }
 
@@ -58,7 +61,8 @@ impl Latencies {
 
     /// Counts one operation.
     pub fn add(&mut self, took: Duration) {
-        self.0.saturating_record(u64::try_from(took.as_nanos()).unwrap_or(LONGEST));
+        self.0
+            .saturating_record(u64::try_from(took.as_nanos()).unwrap_or(LONGEST));
     }
 
     /// A percentile in microseconds.
@@ -71,7 +75,12 @@ impl Latencies {
 ///
 /// The unit matters: a file written in large pieces lies in large folios, which make later small writes dearer.
 pub fn lay_out(path: &Path, size: u64, unit: usize) -> Result<File> {
-    let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path)?;
+    let file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .open(path)?;
     let data = Numbers::new(1).bytes(unit);
     for offset in (0..size).step_by(unit) {
         file.write_all_at(&data, offset)?;
@@ -86,7 +95,12 @@ pub fn open(path: &Path) -> Result<File> {
 }
 
 /// Writes `count` blocks at random places of the first `size` bytes, each timed.
-pub fn write_blocks(file: &File, size: u64, count: u64, numbers: &mut Numbers) -> Result<Latencies> {
+pub fn write_blocks(
+    file: &File,
+    size: u64,
+    count: u64,
+    numbers: &mut Numbers,
+) -> Result<Latencies> {
     let data = numbers.bytes(BLOCK);
     let mut latencies = Latencies::new()?;
     for _ in 0..count {
@@ -113,8 +127,14 @@ pub fn rate(jobs: u64, each: u64, work: impl Fn(u64) -> Result<()> + Sync) -> Re
     let start = Instant::now();
     std::thread::scope(|scope| {
         let work = &work;
-        let threads: Vec<_> = (0..jobs).map(|job| scope.spawn(move || work(job))).collect();
-        threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+        let threads: Vec<_> = (0..jobs)
+            .map(|job| scope.spawn(move || work(job)))
+            .collect();
+        threads.into_iter().try_for_each(|thread| {
+            thread
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
     })?;
     Ok((jobs * each) as f64 / start.elapsed().as_secs_f64())
 }

@@ -4,7 +4,9 @@
 //! flushes of two files on this disk at once, not one. Writes between hosts that are further apart: nothing but the round trip may be
 //! added. Cached reads: they never leave the primary, so replication must not be felt.
 
-use super::files::{BLOCK, LARGE, Latencies, Numbers, echo_blocks, lay_out, open, rate, write_blocks};
+use super::files::{
+    BLOCK, LARGE, Latencies, Numbers, echo_blocks, lay_out, open, rate, write_blocks,
+};
 use super::{Load, Needs};
 use crate::options::Column;
 use crate::rig::Rig;
@@ -32,7 +34,16 @@ impl Load for Write4k {
     }
 
     fn metrics(&self) -> &'static [Metric] {
-        &[Metric { name: P50, unit: "µs" }, Metric { name: P99, unit: "µs" }]
+        &[
+            Metric {
+                name: P50,
+                unit: "µs",
+            },
+            Metric {
+                name: P99,
+                unit: "µs",
+            },
+        ]
     }
 
     fn aims(&self) -> &'static [Aim] {
@@ -45,15 +56,29 @@ impl Load for Write4k {
     }
 
     fn columns(&self) -> &'static [Column] {
-        &[Column::Plain, Column::Fuse, Column::Raw, Column::Ours, Column::Fsync, Column::Ring]
+        &[
+            Column::Plain,
+            Column::Fuse,
+            Column::Raw,
+            Column::Ours,
+            Column::Fsync,
+            Column::Ring,
+        ]
     }
 
     fn needs(&self) -> Needs {
-        Needs { wire: true, ..Needs::default() }
+        Needs {
+            wire: true,
+            ..Needs::default()
+        }
     }
 
     fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
-        let path = if column == Column::Raw { rig.path("raw-b/echoed") } else { rig.dir(column).join("file") };
+        let path = if column == Column::Raw {
+            rig.path("raw-b/echoed")
+        } else {
+            rig.dir(column).join("file")
+        };
         lay_out(&path, SIZE, BLOCK).map(drop)
     }
 
@@ -63,9 +88,17 @@ impl Load for Write4k {
         let mut numbers = Numbers::new(self.round);
         let latencies = match column {
             Column::Raw => echo_blocks(rig, SIZE, count, &mut numbers)?,
-            _ => write_blocks(&open(&rig.dir(column).join("file"))?, SIZE, count, &mut numbers)?,
+            _ => write_blocks(
+                &open(&rig.dir(column).join("file"))?,
+                SIZE,
+                count,
+                &mut numbers,
+            )?,
         };
-        Ok(Readings::from([(P50, latencies.percentile_us(50.0)), (P99, latencies.percentile_us(99.0))]))
+        Ok(Readings::from([
+            (P50, latencies.percentile_us(50.0)),
+            (P99, latencies.percentile_us(99.0)),
+        ]))
     }
 
     fn floor(&self, round: &Round) -> Option<Readings> {
@@ -87,7 +120,10 @@ impl Load for Writers4 {
     }
 
     fn metrics(&self) -> &'static [Metric] {
-        &[Metric { name: RATE, unit: "kop/s" }]
+        &[Metric {
+            name: RATE,
+            unit: "kop/s",
+        }]
     }
 
     fn aims(&self) -> &'static [Aim] {
@@ -100,11 +136,19 @@ impl Load for Writers4 {
     }
 
     fn columns(&self) -> &'static [Column] {
-        &[Column::Plain, Column::Fuse, Column::Ours, Column::Fsync, Column::Ring]
+        &[
+            Column::Plain,
+            Column::Fuse,
+            Column::Ours,
+            Column::Fsync,
+            Column::Ring,
+        ]
     }
 
     fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
-        (0..JOBS).try_for_each(|job| lay_out(&rig.dir(column).join(job.to_string()), WRITERS_SIZE, BLOCK).map(drop))
+        (0..JOBS).try_for_each(|job| {
+            lay_out(&rig.dir(column).join(job.to_string()), WRITERS_SIZE, BLOCK).map(drop)
+        })
     }
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
@@ -130,7 +174,10 @@ impl Load for SeqWrite {
     }
 
     fn metrics(&self) -> &'static [Metric] {
-        &[Metric { name: SEQ_RATE, unit: "MB/s" }]
+        &[Metric {
+            name: SEQ_RATE,
+            unit: "MB/s",
+        }]
     }
 
     fn aims(&self) -> &'static [Aim] {
@@ -143,7 +190,13 @@ impl Load for SeqWrite {
     }
 
     fn columns(&self) -> &'static [Column] {
-        &[Column::Plain, Column::Fuse, Column::Ours, Column::Fsync, Column::Ring]
+        &[
+            Column::Plain,
+            Column::Fuse,
+            Column::Ours,
+            Column::Fsync,
+            Column::Ring,
+        ]
     }
 
     fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
@@ -182,7 +235,20 @@ impl Load for Fdatasync {
     }
 
     fn metrics(&self) -> &'static [Metric] {
-        &[Metric { name: ONE, unit: "µs" }, Metric { name: FOUR, unit: "kop/s" }, Metric { name: WRITE, unit: "µs" }]
+        &[
+            Metric {
+                name: ONE,
+                unit: "µs",
+            },
+            Metric {
+                name: FOUR,
+                unit: "kop/s",
+            },
+            Metric {
+                name: WRITE,
+                unit: "µs",
+            },
+        ]
     }
 
     fn aims(&self) -> &'static [Aim] {
@@ -195,11 +261,21 @@ impl Load for Fdatasync {
     }
 
     fn columns(&self) -> &'static [Column] {
-        &[Column::Plain, Column::Fuse, Column::Raw, Column::Ours, Column::Fsync, Column::Ring]
+        &[
+            Column::Plain,
+            Column::Fuse,
+            Column::Raw,
+            Column::Ours,
+            Column::Fsync,
+            Column::Ring,
+        ]
     }
 
     fn needs(&self) -> Needs {
-        Needs { wire: true, ..Needs::default() }
+        Needs {
+            wire: true,
+            ..Needs::default()
+        }
     }
 
     fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
@@ -215,13 +291,24 @@ impl Load for Fdatasync {
         let mut numbers = Numbers::new(self.round);
         let write = match column {
             Column::Raw => echo_blocks(rig, SYNC_SIZE, count, &mut numbers)?,
-            _ => write_blocks(&open(&paths(rig, column, 0)[0])?, SYNC_SIZE, count, &mut numbers)?,
+            _ => write_blocks(
+                &open(&paths(rig, column, 0)[0])?,
+                SYNC_SIZE,
+                count,
+                &mut numbers,
+            )?,
         };
         rig.settle()?;
         let one = flush_blocks(&paths(rig, column, 0), count, self.round)?;
         let files: Vec<_> = (0..JOBS).map(|job| paths(rig, column, job)).collect();
-        let four = rate(JOBS, count, |job| flush_blocks(&files[job as usize], count, job + 1).map(drop))?;
-        Ok(Readings::from([(WRITE, write.percentile_us(50.0)), (ONE, one.percentile_us(50.0)), (FOUR, four / 1e3)]))
+        let four = rate(JOBS, count, |job| {
+            flush_blocks(&files[job as usize], count, job + 1).map(drop)
+        })?;
+        Ok(Readings::from([
+            (WRITE, write.percentile_us(50.0)),
+            (ONE, one.percentile_us(50.0)),
+            (FOUR, four / 1e3),
+        ]))
     }
 
     fn floor(&self, round: &Round) -> Option<Readings> {
@@ -241,15 +328,24 @@ fn paths(rig: &Rig, column: Column, job: u64) -> Vec<PathBuf> {
 }
 
 fn flush_blocks(paths: &[PathBuf], count: u64, seed: u64) -> Result<Latencies> {
-    let files = paths.iter().map(|path| open(path)).collect::<Result<Vec<_>>>()?;
+    let files = paths
+        .iter()
+        .map(|path| open(path))
+        .collect::<Result<Vec<_>>>()?;
     let (first, second) = (files.first().context("no file to write")?, files.get(1));
     match second {
-        None => flush_each(count, seed, |data, offset| write_and_flush(first, data, offset)),
+        None => flush_each(count, seed, |data, offset| {
+            write_and_flush(first, data, offset)
+        }),
         Some(second) => flush_pairs(first, second, count, seed),
     }
 }
 
-fn flush_each(count: u64, seed: u64, mut flush: impl FnMut(&[u8], u64) -> Result<()>) -> Result<Latencies> {
+fn flush_each(
+    count: u64,
+    seed: u64,
+    mut flush: impl FnMut(&[u8], u64) -> Result<()>,
+) -> Result<Latencies> {
     let mut numbers = Numbers::new(seed);
     let data = numbers.bytes(BLOCK);
     let mut latencies = Latencies::new()?;
@@ -288,7 +384,12 @@ fn write_and_flush(file: &File, data: &[u8], offset: u64) -> Result<()> {
     Ok(file.sync_data()?)
 }
 
-const AT: [(u64, &str); 4] = [(0, "write p50 at 0 ms"), (1, "write p50 at 1 ms"), (2, "write p50 at 2 ms"), (5, "write p50 at 5 ms")];
+const AT: [(u64, &str); 4] = [
+    (0, "write p50 at 0 ms"),
+    (1, "write p50 at 1 ms"),
+    (2, "write p50 at 2 ms"),
+    (5, "write p50 at 5 ms"),
+];
 const RTT_SIZE: u64 = 16 << 20;
 
 /// See the module.
@@ -315,11 +416,19 @@ impl Load for Rtt {
     }
 
     fn needs(&self) -> Needs {
-        Needs { relay: true, wire: true, ..Needs::default() }
+        Needs {
+            relay: true,
+            wire: true,
+            ..Needs::default()
+        }
     }
 
     fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
-        let path = if column == Column::Raw { rig.path("raw-b/echoed") } else { rig.dir(column).join("file") };
+        let path = if column == Column::Raw {
+            rig.path("raw-b/echoed")
+        } else {
+            rig.dir(column).join("file")
+        };
         lay_out(&path, RTT_SIZE, BLOCK).map(drop)
     }
 
@@ -332,7 +441,12 @@ impl Load for Rtt {
             let mut numbers = Numbers::new(self.round);
             let latencies = match column {
                 Column::Raw => echo_blocks(rig, RTT_SIZE, count, &mut numbers)?,
-                _ => write_blocks(&open(&rig.dir(column).join("file"))?, RTT_SIZE, count, &mut numbers)?,
+                _ => write_blocks(
+                    &open(&rig.dir(column).join("file"))?,
+                    RTT_SIZE,
+                    count,
+                    &mut numbers,
+                )?,
             };
             readings.insert(metric, latencies.percentile_us(50.0));
         }
@@ -342,7 +456,10 @@ impl Load for Rtt {
 }
 
 const fn at(index: usize) -> Metric {
-    Metric { name: AT[index].1, unit: "µs" }
+    Metric {
+        name: AT[index].1,
+        unit: "µs",
+    }
 }
 
 const fn apart(index: usize) -> Aim {
@@ -362,14 +479,31 @@ impl Load for Read {
     }
 
     fn metrics(&self) -> &'static [Metric] {
-        &[Metric { name: SMALL_RATE, unit: "kop/s" }, Metric { name: LARGE_RATE, unit: "MB/s" }]
+        &[
+            Metric {
+                name: SMALL_RATE,
+                unit: "kop/s",
+            },
+            Metric {
+                name: LARGE_RATE,
+                unit: "MB/s",
+            },
+        ]
     }
 
     fn aims(&self) -> &'static [Aim] {
         &const {
             [
-                Aim::ours(SMALL_RATE, Reference::To(Column::Fuse), Bound::AtLeast(0.95)),
-                Aim::ours(LARGE_RATE, Reference::To(Column::Fuse), Bound::AtLeast(0.95)),
+                Aim::ours(
+                    SMALL_RATE,
+                    Reference::To(Column::Fuse),
+                    Bound::AtLeast(0.95),
+                ),
+                Aim::ours(
+                    LARGE_RATE,
+                    Reference::To(Column::Fuse),
+                    Bound::AtLeast(0.95),
+                ),
             ]
         }
     }
@@ -399,7 +533,10 @@ impl Load for Read {
         let mut block = vec![0; BLOCK];
         let start = Instant::now();
         for _ in 0..count {
-            file.read_exact_at(&mut block, numbers.below(READ_SIZE / BLOCK as u64) * BLOCK as u64)?;
+            file.read_exact_at(
+                &mut block,
+                numbers.below(READ_SIZE / BLOCK as u64) * BLOCK as u64,
+            )?;
         }
         let small = f64::from(count) / start.elapsed().as_secs_f64() / 1e3;
         Ok(Readings::from([(SMALL_RATE, small), (LARGE_RATE, large)]))

@@ -31,7 +31,10 @@ pub struct Pgbench {
 impl Pgbench {
     /// Through a delaying relay.
     pub fn over_distance() -> Pgbench {
-        Pgbench { distance: true, ..Pgbench::default() }
+        Pgbench {
+            distance: true,
+            ..Pgbench::default()
+        }
     }
 }
 
@@ -45,23 +48,44 @@ impl Load for Pgbench {
     }
 
     fn metrics(&self) -> &'static [Metric] {
-        if self.distance { &const { [at(0), at(1), at(2), at(3), at(4), at(5)] } } else { &[Metric { name: TPS, unit: "tps" }] }
+        if self.distance {
+            &const { [at(0), at(1), at(2), at(3), at(4), at(5)] }
+        } else {
+            &[Metric {
+                name: TPS,
+                unit: "tps",
+            }]
+        }
     }
 
     fn aims(&self) -> &'static [Aim] {
-        if self.distance { &const { [apart(1), apart(2), apart(3), apart(5)] } } else { &NEAR }
+        if self.distance {
+            &const { [apart(1), apart(2), apart(3), apart(5)] }
+        } else {
+            &NEAR
+        }
     }
 
     fn columns(&self) -> &'static [Column] {
         if self.distance {
             &[Column::Ours, Column::Fsync, Column::Async, Column::Peer]
         } else {
-            &[Column::Plain, Column::Fuse, Column::Ours, Column::Fsync, Column::Ring, Column::Peer]
+            &[
+                Column::Plain,
+                Column::Fuse,
+                Column::Ours,
+                Column::Fsync,
+                Column::Ring,
+                Column::Peer,
+            ]
         }
     }
 
     fn needs(&self) -> Needs {
-        Needs { relay: self.distance, ..Needs::default() }
+        Needs {
+            relay: self.distance,
+            ..Needs::default()
+        }
     }
 
     fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
@@ -72,24 +96,39 @@ impl Load for Pgbench {
     }
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
-        let database = self.databases.get_mut(&column).context("the database is made in prepare")?;
+        let database = self
+            .databases
+            .get_mut(&column)
+            .context("the database is made in prepare")?;
         database.checkpoint()?;
         rig.settle()?;
         if !self.distance {
-            return Ok(Readings::from([(TPS, database.bench(rig.size(15, 3))?.tps)]));
+            return Ok(Readings::from([(
+                TPS,
+                database.bench(rig.size(15, 3))?.tps,
+            )]));
         }
         let mut readings = Readings::new();
         for (round_trip, metric, clients) in AT {
             rig.set_round_trip(Duration::from_millis(round_trip));
-            readings.insert(metric, database.bench_by(clients, rig.size(8, 2))?.latency_ms);
+            readings.insert(
+                metric,
+                database.bench_by(clients, rig.size(8, 2))?.latency_ms,
+            );
         }
         rig.set_round_trip(Duration::ZERO);
         Ok(readings)
     }
 
     fn floor(&self, round: &Round) -> Option<Readings> {
-        let near = |clients| round.get(&Column::Fsync)?.get(AT.iter().find(|at| at.2 == clients)?.1);
-        AT.into_iter().map(|(round_trip, metric, clients)| Some((metric, near(clients)? + round_trip as f64))).collect()
+        let near = |clients| {
+            round
+                .get(&Column::Fsync)?
+                .get(AT.iter().find(|at| at.2 == clients)?.1)
+        };
+        AT.into_iter()
+            .map(|(round_trip, metric, clients)| Some((metric, near(clients)? + round_trip as f64)))
+            .collect()
     }
 
     fn finish(&mut self) {
@@ -99,18 +138,31 @@ impl Load for Pgbench {
 
 const NEAR: [Aim; 5] = [
     Aim::ours(TPS, Reference::To(Column::Peer), Bound::AtLeast(1.1)),
-    Aim { regimes: &[Regime::AsIs], ..Aim::ours(TPS, Reference::To(Column::Plain), Bound::AtLeast(0.6)) },
-    Aim { regimes: &[Regime::LowLatency], ..Aim::ours(TPS, Reference::To(Column::Plain), Bound::AtLeast(0.7)) },
+    Aim {
+        regimes: &[Regime::AsIs],
+        ..Aim::ours(TPS, Reference::To(Column::Plain), Bound::AtLeast(0.6))
+    },
+    Aim {
+        regimes: &[Regime::LowLatency],
+        ..Aim::ours(TPS, Reference::To(Column::Plain), Bound::AtLeast(0.7))
+    },
     Aim::fsync(TPS, Reference::To(Column::Peer), Bound::AtLeast(1.3)),
     Aim::fsync(TPS, Reference::To(Column::Plain), Bound::AtLeast(0.75)),
 ];
 
 const fn at(index: usize) -> Metric {
-    Metric { name: AT[index].1, unit: "ms" }
+    Metric {
+        name: AT[index].1,
+        unit: "ms",
+    }
 }
 
 const fn apart(index: usize) -> Aim {
-    Aim::fsync(AT[index].1, Reference::To(Column::Floor), Bound::AtMost(1.15))
+    Aim::fsync(
+        AT[index].1,
+        Reference::To(Column::Floor),
+        Bound::AtMost(1.15),
+    )
 }
 
 const SERVES: &str = "serves again";
@@ -125,11 +177,20 @@ impl Load for Recovery {
     }
 
     fn metrics(&self) -> &'static [Metric] {
-        &[Metric { name: SERVES, unit: "s" }]
+        &[Metric {
+            name: SERVES,
+            unit: "s",
+        }]
     }
 
     fn aims(&self) -> &'static [Aim] {
-        &const { [Aim::fsync(SERVES, Reference::To(Column::Plain), Bound::AtMost(2.0))] }
+        &const {
+            [Aim::fsync(
+                SERVES,
+                Reference::To(Column::Plain),
+                Bound::AtMost(2.0),
+            )]
+        }
     }
 
     fn columns(&self) -> &'static [Column] {
@@ -142,8 +203,16 @@ impl Load for Recovery {
     }
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
-        let database = self.0.get_mut(&column).context("the database is made in prepare")?;
-        Ok(Readings::from([(SERVES, database.recover(rig, column, rig.size(1_000_000, 100_000))?.as_secs_f64())]))
+        let database = self
+            .0
+            .get_mut(&column)
+            .context("the database is made in prepare")?;
+        Ok(Readings::from([(
+            SERVES,
+            database
+                .recover(rig, column, rig.size(1_000_000, 100_000))?
+                .as_secs_f64(),
+        )]))
     }
 
     fn finish(&mut self) {

@@ -37,13 +37,34 @@ impl Load for Resources {
 
     fn metrics(&self) -> &'static [Metric] {
         &[
-            Metric { name: CPU, unit: "µs" },
-            Metric { name: CPU_B, unit: "µs" },
-            Metric { name: SWITCHES, unit: "" },
-            Metric { name: SWITCHES_B, unit: "" },
-            Metric { name: WIRE, unit: "B" },
-            Metric { name: DISK, unit: "B" },
-            Metric { name: DISK_B, unit: "B" },
+            Metric {
+                name: CPU,
+                unit: "µs",
+            },
+            Metric {
+                name: CPU_B,
+                unit: "µs",
+            },
+            Metric {
+                name: SWITCHES,
+                unit: "",
+            },
+            Metric {
+                name: SWITCHES_B,
+                unit: "",
+            },
+            Metric {
+                name: WIRE,
+                unit: "B",
+            },
+            Metric {
+                name: DISK,
+                unit: "B",
+            },
+            Metric {
+                name: DISK_B,
+                unit: "B",
+            },
         ]
     }
 
@@ -67,7 +88,10 @@ impl Load for Resources {
         write_blocks(&file, SIZE, count, &mut Numbers::new(5))?;
         file.sync_all()?; // dirty pages of the file count to whoever wrote them
         let after = used(rig, primary, secondary)?;
-        Ok(after.into_iter().map(|(metric, end)| (metric, (end - before[metric]) / count as f64)).collect())
+        Ok(after
+            .into_iter()
+            .map(|(metric, end)| (metric, (end - before[metric]) / count as f64))
+            .collect())
     }
 }
 
@@ -107,11 +131,29 @@ impl Load for Memory {
     }
 
     fn metrics(&self) -> &'static [Metric] {
-        &const { [mb(WRITES), mb(WRITES_B), mb(FIND), mb(FIND_B), mb(PEAK), mb(PEAK_B)] }
+        &const {
+            [
+                mb(WRITES),
+                mb(WRITES_B),
+                mb(FIND),
+                mb(FIND_B),
+                mb(PEAK),
+                mb(PEAK_B),
+            ]
+        }
     }
 
     fn aims(&self) -> &'static [Aim] {
-        &const { [limit(WRITES), limit(WRITES_B), limit(FIND), limit(FIND_B), limit(PEAK), limit(PEAK_B)] }
+        &const {
+            [
+                limit(WRITES),
+                limit(WRITES_B),
+                limit(FIND),
+                limit(FIND_B),
+                limit(PEAK),
+                limit(PEAK_B),
+            ]
+        }
     }
 
     fn columns(&self) -> &'static [Column] {
@@ -133,7 +175,10 @@ impl Load for Memory {
         let count = rig.size(500_000, 5_000);
         make_files(&dir.join("many"), count)?;
         let found = walk(&dir.join("many"))?;
-        ensure!(found == count + count.div_ceil(PER_DIRECTORY), "found {found} entries instead of {count} files");
+        ensure!(
+            found == count + count.div_ceil(PER_DIRECTORY),
+            "found {found} entries instead of {count} files"
+        );
         for (pid, now, peak) in [(Some(primary), FIND, PEAK), (secondary, FIND_B, PEAK_B)] {
             if let Some(pid) = pid {
                 let memory = process::memory(pid)?;
@@ -204,12 +249,30 @@ impl Load for Tracking {
 
     fn metrics(&self) -> &'static [Metric] {
         &[
-            Metric { name: HOT, unit: "" },
-            Metric { name: BIRTHS, unit: "" },
-            Metric { name: CHMOD, unit: "" },
-            Metric { name: CHMOD_LOG, unit: "" },
-            Metric { name: TRACKING_WRITES, unit: "" },
-            Metric { name: WRITES_LOG, unit: "" },
+            Metric {
+                name: HOT,
+                unit: "",
+            },
+            Metric {
+                name: BIRTHS,
+                unit: "",
+            },
+            Metric {
+                name: CHMOD,
+                unit: "",
+            },
+            Metric {
+                name: CHMOD_LOG,
+                unit: "",
+            },
+            Metric {
+                name: TRACKING_WRITES,
+                unit: "",
+            },
+            Metric {
+                name: WRITES_LOG,
+                unit: "",
+            },
         ]
     }
 
@@ -246,14 +309,20 @@ impl Load for Tracking {
         let root = rig.dir(column).join("tree");
         let per = |log: f64, done: u64| log * COUNT as f64 / done as f64;
         let mut readings = Readings::new();
-        let (modes, modes_log) = twice(rig, &root.join("modes"), |root, turn| chmod(root, files, turn))?;
+        let (modes, modes_log) = twice(rig, &root.join("modes"), |root, turn| {
+            chmod(root, files, turn)
+        })?;
         readings.extend([(CHMOD, modes), (CHMOD_LOG, per(modes_log, files))]);
-        let (data, data_log) = twice(rig, &root.join("data"), |root, turn| write(root, files, turn))?;
+        let (data, data_log) = twice(rig, &root.join("data"), |root, turn| {
+            write(root, files, turn)
+        })?;
         readings.extend([(TRACKING_WRITES, data), (WRITES_LOG, per(data_log, files))]);
         let size = 64 << 20;
         let file = lay_out(&root.join("hot"), size, BLOCK)?;
         write_blocks(&file, size, count, &mut Numbers::new(5))?;
-        let (_, log) = logged(rig, || write_blocks(&file, size, count, &mut Numbers::new(6)).map(drop))?;
+        let (_, log) = logged(rig, || {
+            write_blocks(&file, size, count, &mut Numbers::new(6)).map(drop)
+        })?;
         readings.insert(HOT, per(log, count));
         fs::create_dir(root.join("new"))?;
         create(&root.join("new"), 0, count / 10)?;
@@ -274,7 +343,9 @@ fn logged(rig: &Rig, work: impl FnOnce() -> Result<()>) -> Result<(f64, f64)> {
 
 fn log_writes(rig: &Rig) -> Result<f64> {
     let counters = rig.pair.as_ref().context("no pair")?.counters(rig)?;
-    counters["dirty_log_flushes"].as_f64().context("status has no writes of the dirty log")
+    counters["dirty_log_flushes"]
+        .as_f64()
+        .context("status has no writes of the dirty log")
 }
 
 /// The work where nothing is marked, then again where everything is: the same but for the tracking. Gives the ratio
@@ -289,12 +360,22 @@ fn twice(rig: &Rig, root: &Path, work: impl Fn(&Path, u8) -> Result<()>) -> Resu
 
 fn chmod(root: &Path, files: u64, turn: u8) -> Result<()> {
     let mode = if turn == 0 { 0o600 } else { 0o640 };
-    (0..files).try_for_each(|n| Ok(fs::set_permissions(path(root, n), Permissions::from_mode(mode))?))
+    (0..files).try_for_each(|n| {
+        Ok(fs::set_permissions(
+            path(root, n),
+            Permissions::from_mode(mode),
+        )?)
+    })
 }
 
 fn write(root: &Path, files: u64, turn: u8) -> Result<()> {
     let data = [turn; 512];
-    (0..files).try_for_each(|n| Ok(OpenOptions::new().write(true).open(path(root, n))?.write_all_at(&data, 512)?))
+    (0..files).try_for_each(|n| {
+        Ok(OpenOptions::new()
+            .write(true)
+            .open(path(root, n))?
+            .write_all_at(&data, 512)?)
+    })
 }
 
 fn create(dir: &Path, from: u64, count: u64) -> Result<()> {
@@ -313,10 +394,19 @@ const LOOK: Duration = Duration::from_secs(20);
 const SERVE: &str = "both hosts boot: until all modules serve";
 const PAGES: &str = "daemon with 20 open pages of the console, percent of one core";
 const NO_PAGES: &str = "daemon without pages, percent of one core";
-const PAGES_MEMORY: [&str; 2] = ["daemon before the pages, memory", "daemon after the pages, memory"];
+const PAGES_MEMORY: [&str; 2] = [
+    "daemon before the pages, memory",
+    "daemon after the pages, memory",
+];
 const READY: &str = "both hosts boot: until all can fail over";
-const BUSY: [&str; 2] = ["primaries' node, percent of one core", "secondaries' node, percent of one core"];
-const IDLE_SWITCHES: [&str; 2] = ["primaries' node, context switches", "secondaries' node, context switches"];
+const BUSY: [&str; 2] = [
+    "primaries' node, percent of one core",
+    "secondaries' node, percent of one core",
+];
+const IDLE_SWITCHES: [&str; 2] = [
+    "primaries' node, context switches",
+    "secondaries' node, context switches",
+];
 const MEMORY: [&str; 2] = ["primaries' node, memory", "secondaries' node, memory"];
 
 /// See the module.
@@ -333,18 +423,48 @@ impl Load for Idle {
     fn metrics(&self) -> &'static [Metric] {
         &const {
             [
-                Metric { name: SERVE, unit: "s" },
-                Metric { name: READY, unit: "s" },
-                Metric { name: BUSY[0], unit: "%" },
-                Metric { name: BUSY[1], unit: "%" },
-                Metric { name: NO_PAGES, unit: "%" },
-                Metric { name: PAGES, unit: "%" },
+                Metric {
+                    name: SERVE,
+                    unit: "s",
+                },
+                Metric {
+                    name: READY,
+                    unit: "s",
+                },
+                Metric {
+                    name: BUSY[0],
+                    unit: "%",
+                },
+                Metric {
+                    name: BUSY[1],
+                    unit: "%",
+                },
+                Metric {
+                    name: NO_PAGES,
+                    unit: "%",
+                },
+                Metric {
+                    name: PAGES,
+                    unit: "%",
+                },
                 mb(PAGES_MEMORY[0]),
                 mb(PAGES_MEMORY[1]),
-                Metric { name: IDLE_SWITCHES[0], unit: "/s" },
-                Metric { name: IDLE_SWITCHES[1], unit: "/s" },
-                Metric { name: MEMORY[0], unit: "MB" },
-                Metric { name: MEMORY[1], unit: "MB" },
+                Metric {
+                    name: IDLE_SWITCHES[0],
+                    unit: "/s",
+                },
+                Metric {
+                    name: IDLE_SWITCHES[1],
+                    unit: "/s",
+                },
+                Metric {
+                    name: MEMORY[0],
+                    unit: "MB",
+                },
+                Metric {
+                    name: MEMORY[1],
+                    unit: "MB",
+                },
             ]
         }
     }
@@ -391,7 +511,9 @@ impl Load for Idle {
         site.start_daemons();
         site.wait_all("serving", IDLE_LIMIT, |_| true);
         readings.insert(SERVE, began.elapsed().as_secs_f64());
-        site.wait_all("able to fail over", IDLE_LIMIT, |shown| shown["can_fail_over"]["now"] == true);
+        site.wait_all("able to fail over", IDLE_LIMIT, |shown| {
+            shown["can_fail_over"]["now"] == true
+        });
         readings.insert(READY, began.elapsed().as_secs_f64());
         std::thread::sleep(rig.size(SETTLE, SETTLE / 8));
         let pids = [0, 1].map(|which| ours(&site.nodes[which]));
@@ -400,12 +522,21 @@ impl Load for Idle {
         let (alone, looked) = (process::cpu_seconds(daemon)?, Instant::now());
         std::thread::sleep(rig.size(LOOK, LOOK / 2));
         let time = looked.elapsed().as_secs_f64();
-        readings.insert(NO_PAGES, (process::cpu_seconds(daemon)? - alone) / time * 100.0);
+        readings.insert(
+            NO_PAGES,
+            (process::cpu_seconds(daemon)? - alone) / time * 100.0,
+        );
         for which in 0..2 {
             let after = idle_used(&pids[which])?;
             readings.insert(BUSY[which], (after.0 - before[which].0) / time * 100.0);
             readings.insert(IDLE_SWITCHES[which], (after.1 - before[which].1) / time);
-            readings.insert(MEMORY[which], pids[which].iter().map(|&pid| process::proportional(pid)).sum::<Result<f64>>()?);
+            readings.insert(
+                MEMORY[which],
+                pids[which]
+                    .iter()
+                    .map(|&pid| process::proportional(pid))
+                    .sum::<Result<f64>>()?,
+            );
         }
         readings.extend(with_open_pages(&site.nodes[0], daemon, rig.pages_time())?);
         Ok(readings)
@@ -420,18 +551,38 @@ impl Load for Idle {
 fn with_open_pages(node: &Node, daemon: u32, time: Duration) -> Result<Readings> {
     use serde_json::{Value, from_str, json};
     let link: Value = from_str(&node.operate(["--json", "console"]))?;
-    let (base, word) = link["url"].as_str().and_then(|url| url.split_once("/#")).context("no link to the console")?;
+    let (base, word) = link["url"]
+        .as_str()
+        .and_then(|url| url.split_once("/#"))
+        .context("no link to the console")?;
     let host = &node.host;
     let ask = |option, value: &str, path: &str| {
-        from_str::<Value>(&host.run(["curl", "-skfm20", option, value, &format!("{base}/api/v1/{path}")]))
+        from_str::<Value>(&host.run([
+            "curl",
+            "-skfm20",
+            option,
+            value,
+            &format!("{base}/api/v1/{path}"),
+        ]))
     };
     let log_in = |words: &Value| -> Result<String> {
         let login = ask("-d", &words.to_string(), "login")?;
-        Ok(format!("Authorization: Bearer {}", login["token"].as_str().context("no token")?))
+        Ok(format!(
+            "Authorization: Bearer {}",
+            login["token"].as_str().context("no token")?
+        ))
     };
     // A login by a link ends after an hour.
     let user = json!({ "name": "pages", "password": word });
-    host.run(["curl", "-skfm20", "-H", &log_in(&json!({ "link": word }))?, "-d", &user.to_string(), &format!("{base}/api/v1/users")]);
+    host.run([
+        "curl",
+        "-skfm20",
+        "-H",
+        &log_in(&json!({ "link": word }))?,
+        "-d",
+        &user.to_string(),
+        &format!("{base}/api/v1/users"),
+    ]);
     let bearer = log_in(&user)?;
     let memory = process::memory(daemon)?.now;
     let (before, began) = (process::cpu_seconds(daemon)?, Instant::now());
@@ -443,19 +594,31 @@ fn with_open_pages(node: &Node, daemon: u32, time: Duration) -> Result<Readings>
         Ok(())
     })?;
     let busy = (process::cpu_seconds(daemon)? - before) / began.elapsed().as_secs_f64() * 100.0;
-    Ok(Readings::from([(PAGES, busy), (PAGES_MEMORY[0], memory), (PAGES_MEMORY[1], process::memory(daemon)?.now)]))
+    Ok(Readings::from([
+        (PAGES, busy),
+        (PAGES_MEMORY[0], memory),
+        (PAGES_MEMORY[1], process::memory(daemon)?.now),
+    ]))
 }
 
 /// The daemon and the engines of a node.
 fn ours(node: &Node) -> Vec<u32> {
     let ours = |line: &str| line.contains(" daemon ") || line.contains(" engine ");
-    node.host.processes().into_iter().filter(|(_, line)| ours(line)).filter_map(|(pid, _)| u32::try_from(pid).ok()).collect()
+    node.host
+        .processes()
+        .into_iter()
+        .filter(|(_, line)| ours(line))
+        .filter_map(|(pid, _)| u32::try_from(pid).ok())
+        .collect()
 }
 
 /// Seconds of processor time, context switches.
 fn idle_used(pids: &[u32]) -> Result<(f64, f64)> {
     let gone = "a daemon or an engine has ended while nothing happened";
     pids.iter().try_fold((0.0, 0.0), |sum, &pid| {
-        Ok((sum.0 + process::cpu_of_threads(pid).context(gone)?, sum.1 + process::switches(pid).context(gone)?))
+        Ok((
+            sum.0 + process::cpu_of_threads(pid).context(gone)?,
+            sum.1 + process::switches(pid).context(gone)?,
+        ))
     })
 }

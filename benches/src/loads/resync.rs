@@ -19,9 +19,21 @@ use std::time::Duration;
 
 /// Files in the trees, with the names of their figures; the quick ones have a hundredth.
 const TREES: [(u64, &str, &str); 3] = [
-    (10_000, "10,000 files: until in sync", "10,000 files: on the wire"),
-    (100_000, "100,000 files: until in sync", "100,000 files: on the wire"),
-    (1_000_000, "1,000,000 files: until in sync", "1,000,000 files: on the wire"),
+    (
+        10_000,
+        "10,000 files: until in sync",
+        "10,000 files: on the wire",
+    ),
+    (
+        100_000,
+        "100,000 files: until in sync",
+        "100,000 files: on the wire",
+    ),
+    (
+        1_000_000,
+        "1,000,000 files: until in sync",
+        "1,000,000 files: on the wire",
+    ),
 ];
 const CHANGED: u64 = 1_000;
 const FLAT: &str = "time of the largest tree to the smallest";
@@ -42,15 +54,42 @@ impl Load for Resync {
     fn metrics(&self) -> &'static [Metric] {
         &const {
             [
-                Metric { name: TREES[0].1, unit: "s" },
-                Metric { name: TREES[0].2, unit: "B" },
-                Metric { name: TREES[1].1, unit: "s" },
-                Metric { name: TREES[1].2, unit: "B" },
-                Metric { name: TREES[2].1, unit: "s" },
-                Metric { name: TREES[2].2, unit: "B" },
-                Metric { name: FLAT, unit: "" },
-                Metric { name: PEAK, unit: "MB" },
-                Metric { name: PEAK_B, unit: "MB" },
+                Metric {
+                    name: TREES[0].1,
+                    unit: "s",
+                },
+                Metric {
+                    name: TREES[0].2,
+                    unit: "B",
+                },
+                Metric {
+                    name: TREES[1].1,
+                    unit: "s",
+                },
+                Metric {
+                    name: TREES[1].2,
+                    unit: "B",
+                },
+                Metric {
+                    name: TREES[2].1,
+                    unit: "s",
+                },
+                Metric {
+                    name: TREES[2].2,
+                    unit: "B",
+                },
+                Metric {
+                    name: FLAT,
+                    unit: "",
+                },
+                Metric {
+                    name: PEAK,
+                    unit: "MB",
+                },
+                Metric {
+                    name: PEAK_B,
+                    unit: "MB",
+                },
             ]
         }
     }
@@ -59,7 +98,11 @@ impl Load for Resync {
         &const {
             [
                 Aim::ours(TREES[2].1, Reference::Itself, Bound::AtMost(4.0)),
-                Aim::ours(TREES[2].2, Reference::Itself, Bound::AtMost((CHANGED * (BLOCK as u64 + 256)) as f64)),
+                Aim::ours(
+                    TREES[2].2,
+                    Reference::Itself,
+                    Bound::AtMost((CHANGED * (BLOCK as u64 + 256)) as f64),
+                ),
                 Aim::ours(FLAT, Reference::Itself, Bound::AtMost(1.2)),
                 Aim::ours(PEAK, Reference::Itself, Bound::AtMost(250.0)),
                 Aim::ours(PEAK_B, Reference::Itself, Bound::AtMost(250.0)),
@@ -78,7 +121,10 @@ impl Load for Resync {
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
         let mut readings = Readings::new();
         let mut times = Vec::new();
-        let (trees, changed) = (rig.size(&TREES[..], &TREES[..2]), rig.size(CHANGED, CHANGED / 10));
+        let (trees, changed) = (
+            rig.size(&TREES[..], &TREES[..2]),
+            rig.size(CHANGED, CHANGED / 10),
+        );
         let mut peaks = [0.0_f64; 2];
         for (files, time, wire) in trees {
             let files = rig.size(*files, files / 100);
@@ -141,7 +187,10 @@ pub fn away(rig: &mut Rig, root: &Path, change: impl Fn(&Path) -> Result<()>) ->
     let took = pair.secondary_returns(rig)?;
     let wire = process::wire_bytes(&rig.hosts().a)? - before;
     rig.pair = Some(pair);
-    Ok(Cost { seconds: took.as_secs_f64(), wire })
+    Ok(Cost {
+        seconds: took.as_secs_f64(),
+        wire,
+    })
 }
 
 /// Nothing is read from memory afterwards that a rebooted machine would have to read from its disk.
@@ -178,7 +227,9 @@ pub fn lay_tree(root: &Path, count: u64) -> Result<u64> {
 pub fn change_some(root: &Path, count: u64, changed: u64, seed: u64) -> Result<()> {
     let mut numbers = Numbers::new(seed);
     for _ in 0..changed {
-        let file = OpenOptions::new().write(true).open(path(root, numbers.below(count)))?;
+        let file = OpenOptions::new()
+            .write(true)
+            .open(path(root, numbers.below(count)))?;
         let block = numbers.bytes(BLOCK);
         file.write_all_at(&block, 0)?;
     }
@@ -201,10 +252,22 @@ impl Load for Rename {
 
     fn metrics(&self) -> &'static [Metric] {
         &[
-            Metric { name: DIRECTORY, unit: "s" },
-            Metric { name: DIRECTORY_WIRE, unit: "B" },
-            Metric { name: FILE, unit: "s" },
-            Metric { name: FILE_WIRE, unit: "B" },
+            Metric {
+                name: DIRECTORY,
+                unit: "s",
+            },
+            Metric {
+                name: DIRECTORY_WIRE,
+                unit: "B",
+            },
+            Metric {
+                name: FILE,
+                unit: "s",
+            },
+            Metric {
+                name: FILE_WIRE,
+                unit: "B",
+            },
         ]
     }
 
@@ -212,9 +275,17 @@ impl Load for Rename {
         &const {
             [
                 Aim::ours(DIRECTORY, Reference::Itself, Bound::AtMost(1.0)),
-                Aim::ours(DIRECTORY_WIRE, Reference::Itself, Bound::AtMost((1 << 20) as f64)),
+                Aim::ours(
+                    DIRECTORY_WIRE,
+                    Reference::Itself,
+                    Bound::AtMost((1 << 20) as f64),
+                ),
                 Aim::ours(FILE, Reference::Itself, Bound::AtMost(1.0)),
-                Aim::ours(FILE_WIRE, Reference::Itself, Bound::AtMost((1 << 20) as f64)),
+                Aim::ours(
+                    FILE_WIRE,
+                    Reference::Itself,
+                    Bound::AtMost((1 << 20) as f64),
+                ),
             ]
         }
     }
@@ -236,9 +307,21 @@ impl Load for Rename {
             lay_out(&root.join("here/large"), size, LARGE).map(drop)
         })?;
         let root = rig.dir(column).join("tree");
-        let directory = away(rig, &root, |root| Ok(fs::rename(root.join("here/many"), root.join("there/many"))?))?;
-        let file = away(rig, &root, |root| Ok(fs::rename(root.join("here/large"), root.join("there/renamed"))?))?;
-        Ok(Readings::from([(DIRECTORY, directory.seconds), (DIRECTORY_WIRE, directory.wire), (FILE, file.seconds), (FILE_WIRE, file.wire)]))
+        let directory = away(rig, &root, |root| {
+            Ok(fs::rename(root.join("here/many"), root.join("there/many"))?)
+        })?;
+        let file = away(rig, &root, |root| {
+            Ok(fs::rename(
+                root.join("here/large"),
+                root.join("there/renamed"),
+            )?)
+        })?;
+        Ok(Readings::from([
+            (DIRECTORY, directory.seconds),
+            (DIRECTORY_WIRE, directory.wire),
+            (FILE, file.seconds),
+            (FILE_WIRE, file.wire),
+        ]))
     }
 }
 
@@ -260,10 +343,22 @@ impl Load for Returns {
 
     fn metrics(&self) -> &'static [Metric] {
         &[
-            Metric { name: STOPPED, unit: "s" },
-            Metric { name: REBOOTED, unit: "s" },
-            Metric { name: CUT, unit: "s" },
-            Metric { name: WIRE, unit: "B" },
+            Metric {
+                name: STOPPED,
+                unit: "s",
+            },
+            Metric {
+                name: REBOOTED,
+                unit: "s",
+            },
+            Metric {
+                name: CUT,
+                unit: "s",
+            },
+            Metric {
+                name: WIRE,
+                unit: "B",
+            },
         ]
     }
 
@@ -273,7 +368,11 @@ impl Load for Returns {
                 Aim::ours(STOPPED, Reference::Itself, Bound::AtMost(2.0)),
                 Aim::ours(REBOOTED, Reference::Itself, Bound::AtMost(4.0)),
                 Aim::ours(CUT, Reference::Itself, Bound::AtMost(4.0)),
-                Aim::ours(WIRE, Reference::Itself, Bound::AtMost((CHANGED * (BLOCK as u64 + 256)) as f64)),
+                Aim::ours(
+                    WIRE,
+                    Reference::Itself,
+                    Bound::AtMost((CHANGED * (BLOCK as u64 + 256)) as f64),
+                ),
             ]
         }
     }
@@ -289,7 +388,10 @@ impl Load for Returns {
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
         let root = rig.dir(column).join("tree");
-        let (files, changed) = (rig.size(RETURN_FILES, RETURN_FILES / 100), rig.size(CHANGED, CHANGED / 10));
+        let (files, changed) = (
+            rig.size(RETURN_FILES, RETURN_FILES / 100),
+            rig.size(CHANGED, CHANGED / 10),
+        );
         let mut readings = Readings::new();
         let mut most = 0.0_f64;
         for (turn, way) in [STOPPED, REBOOTED, CUT].into_iter().enumerate() {
@@ -358,13 +460,34 @@ impl Load for Sparse {
 
     fn metrics(&self) -> &'static [Metric] {
         &[
-            Metric { name: TIME, unit: "s" },
-            Metric { name: SPARSE_WIRE, unit: "B" },
-            Metric { name: GROWN, unit: "MB" },
-            Metric { name: GROWN_B, unit: "MB" },
-            Metric { name: RATE, unit: "MB/s" },
-            Metric { name: AT_1, unit: "h" },
-            Metric { name: AT_10, unit: "h" },
+            Metric {
+                name: TIME,
+                unit: "s",
+            },
+            Metric {
+                name: SPARSE_WIRE,
+                unit: "B",
+            },
+            Metric {
+                name: GROWN,
+                unit: "MB",
+            },
+            Metric {
+                name: GROWN_B,
+                unit: "MB",
+            },
+            Metric {
+                name: RATE,
+                unit: "MB/s",
+            },
+            Metric {
+                name: AT_1,
+                unit: "h",
+            },
+            Metric {
+                name: AT_10,
+                unit: "h",
+            },
         ]
     }
 
@@ -372,7 +495,11 @@ impl Load for Sparse {
         &const {
             [
                 Aim::ours(TIME, Reference::Itself, Bound::AtMost(4.0)),
-                Aim::ours(SPARSE_WIRE, Reference::Itself, Bound::AtMost((CHANGED * (BLOCK as u64 + 256)) as f64)),
+                Aim::ours(
+                    SPARSE_WIRE,
+                    Reference::Itself,
+                    Bound::AtMost((CHANGED * (BLOCK as u64 + 256)) as f64),
+                ),
                 Aim::ours(GROWN, Reference::Itself, Bound::AtMost(250.0)),
                 Aim::ours(GROWN_B, Reference::Itself, Bound::AtMost(250.0)),
                 Aim::ours(AT_1, Reference::Itself, Bound::AtMost(3.0)),
@@ -390,14 +517,20 @@ impl Load for Sparse {
     }
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
-        let (size, changed, dense) = (rig.size(4 << 40, 4 << 30), rig.size(CHANGED, CHANGED / 10), rig.size(2 << 30, 64 << 20));
+        let (size, changed, dense) = (
+            rig.size(4 << 40, 4 << 30),
+            rig.size(CHANGED, CHANGED / 10),
+            rig.size(2 << 30, 64 << 20),
+        );
         start_with(rig, |root| {
             File::create_new(root.join("sparse"))?.set_len(size)?;
             scatter(&root.join("sparse"), size, changed, 1)?;
             lay_out(&root.join("dense"), dense, LARGE).map(drop)
         })?;
         let root = rig.dir(column).join("tree");
-        let cost = away(rig, &root, |root| scatter(&root.join("sparse"), size, changed, 2))?;
+        let cost = away(rig, &root, |root| {
+            scatter(&root.join("sparse"), size, changed, 2)
+        })?;
         let real = away(rig, &root, |root| overwrite(&root.join("dense"), dense))?;
         let peaks = rig.pair.as_ref().context("no pair")?.peaks()?;
         let rate = dense as f64 / real.seconds;
@@ -416,7 +549,11 @@ impl Load for Sparse {
 
 /// Blocks at places all over the file; the same places for every `value`.
 fn scatter(path: &Path, size: u64, count: u64, value: u64) -> Result<()> {
-    let (file, mut places, block) = (open(path)?, Numbers::new(7), Numbers::new(value).bytes(BLOCK));
+    let (file, mut places, block) = (
+        open(path)?,
+        Numbers::new(7),
+        Numbers::new(value).bytes(BLOCK),
+    );
     for _ in 0..count {
         file.write_all_at(&block, places.below(size / BLOCK as u64) * BLOCK as u64)?;
     }
@@ -450,10 +587,22 @@ impl Load for Busy {
 
     fn metrics(&self) -> &'static [Metric] {
         &[
-            Metric { name: WITHOUT, unit: "tps" },
-            Metric { name: WITH, unit: "tps" },
-            Metric { name: PART, unit: "" },
-            Metric { name: RESYNC, unit: "MB/s" },
+            Metric {
+                name: WITHOUT,
+                unit: "tps",
+            },
+            Metric {
+                name: WITH,
+                unit: "tps",
+            },
+            Metric {
+                name: PART,
+                unit: "",
+            },
+            Metric {
+                name: RESYNC,
+                unit: "MB/s",
+            },
         ]
     }
 
@@ -478,7 +627,10 @@ impl Load for Busy {
     }
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
-        let database = self.database.as_mut().context("the database is made in prepare")?;
+        let database = self
+            .database
+            .as_mut()
+            .context("the database is made in prepare")?;
         let seconds = rig.size(8, 1);
         database.checkpoint()?;
         rig.settle()?;
@@ -492,13 +644,21 @@ impl Load for Busy {
         pair.resync_begins(rig)?;
         let begun = std::time::Instant::now();
         let with = database.bench(seconds)?.tps;
-        ensure!(rig.quick() || !pair.is_in_sync(), "the resync ended before pgbench did: give it more to copy");
+        ensure!(
+            rig.quick() || !pair.is_in_sync(),
+            "the resync ended before pgbench did: give it more to copy"
+        );
         if !rig.quick() {
             pair.in_sync()?;
         }
         let rate = size(rig) as f64 / 1e6 / begun.elapsed().as_secs_f64();
         rig.pair = Some(pair);
-        Ok(Readings::from([(WITHOUT, without), (WITH, with), (PART, with / without), (RESYNC, rate)]))
+        Ok(Readings::from([
+            (WITHOUT, without),
+            (WITH, with),
+            (PART, with / without),
+            (RESYNC, rate),
+        ]))
     }
 
     fn finish(&mut self) {

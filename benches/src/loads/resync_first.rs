@@ -35,10 +35,22 @@ impl Load for First {
 
     fn metrics(&self) -> &'static [Metric] {
         &[
-            Metric { name: SMALL, unit: "files/s" },
-            Metric { name: LARGE_FILE, unit: "MB/s" },
-            Metric { name: PEAK, unit: "MB" },
-            Metric { name: PEAK_B, unit: "MB" },
+            Metric {
+                name: SMALL,
+                unit: "files/s",
+            },
+            Metric {
+                name: LARGE_FILE,
+                unit: "MB/s",
+            },
+            Metric {
+                name: PEAK,
+                unit: "MB",
+            },
+            Metric {
+                name: PEAK_B,
+                unit: "MB",
+            },
         ]
     }
 
@@ -122,31 +134,57 @@ fn ours(rig: &mut Rig, files: u64, size: u64) -> Result<Readings> {
 
 /// The same with `rsync -a` to a daemon on the other host, and a flush of what it wrote.
 fn rsync(rig: &Rig, files: u64, size: u64) -> Result<Readings> {
-    let (from, to, config) = (rig.dir(Column::Peer), rig.path("peer-b"), rig.path("rsyncd.conf"));
+    let (from, to, config) = (
+        rig.dir(Column::Peer),
+        rig.path("peer-b"),
+        rig.path("rsyncd.conf"),
+    );
     empty(&to)?;
-    let text = format!("use chroot = no\nuid = root\ngid = root\n[to]\npath = {}\nread only = no\n", to.display());
+    let text = format!(
+        "use chroot = no\nuid = root\ngid = root\n[to]\npath = {}\nread only = no\n",
+        to.display()
+    );
     fs::write(&config, text)?;
     let mut daemon = Command::new("rsync");
-    daemon.args(["--daemon", "--no-detach", &format!("--port={RSYNC_PORT}"), &format!("--config={}", config.display())]);
+    daemon.args([
+        "--daemon",
+        "--no-detach",
+        &format!("--port={RSYNC_PORT}"),
+        &format!("--config={}", config.display()),
+    ]);
     let (address, log) = (rig.hosts().b.at(RSYNC_PORT), rig.log("rsyncd"));
-    let _daemon = rig.hosts().b.inside(|| Server::start("the rsync daemon", &mut daemon, log, Signal::TERM))?;
+    let _daemon = rig
+        .hosts()
+        .b
+        .inside(|| Server::start("the rsync daemon", &mut daemon, log, Signal::TERM))?;
     rig.hosts().a.inside(|| {
         let until = Instant::now() + Duration::from_secs(10);
         while TcpStream::connect(address).is_err() {
-            anyhow::ensure!(Instant::now() < until, "the rsync daemon does not answer: is rsync installed?");
+            anyhow::ensure!(
+                Instant::now() < until,
+                "the rsync daemon does not answer: is rsync installed?"
+            );
             std::thread::sleep(Duration::from_millis(10));
         }
         Ok(())
     })?;
     let copy = |name: &str| -> Result<Duration> {
         let start = Instant::now();
-        let (source, target) = (format!("{}/", from.join(name).display()), format!("rsync://{address}/to/{name}/"));
-        rig.hosts().a.inside(|| run(Command::new("rsync").args(["-a", &source, &target])).map(drop))?;
+        let (source, target) = (
+            format!("{}/", from.join(name).display()),
+            format!("rsync://{address}/to/{name}/"),
+        );
+        rig.hosts()
+            .a
+            .inside(|| run(Command::new("rsync").args(["-a", &source, &target])).map(drop))?;
         rig.settle()?;
         Ok(start.elapsed())
     };
     let (small, large) = (copy("small")?, copy("large")?);
-    Ok(Readings::from([(SMALL, files as f64 / small.as_secs_f64()), (LARGE_FILE, mb_per_second(size, large))]))
+    Ok(Readings::from([
+        (SMALL, files as f64 / small.as_secs_f64()),
+        (LARGE_FILE, mb_per_second(size, large)),
+    ]))
 }
 
 fn empty(dir: &Path) -> Result<()> {
@@ -177,8 +215,13 @@ fn raw(rig: &Rig, size: u64) -> Result<Readings> {
             stream.write_all(&data)?;
         }
         drop(stream);
-        let got = receiver.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-        anyhow::ensure!(got == size / LARGE as u64 * LARGE as u64, "the stream lost bytes");
+        let got = receiver
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        anyhow::ensure!(
+            got == size / LARGE as u64 * LARGE as u64,
+            "the stream lost bytes"
+        );
         Ok(())
     })?;
     let wire = mb_per_second(size, start.elapsed());

@@ -32,7 +32,20 @@ impl Load for Tree {
     }
 
     fn metrics(&self) -> &'static [Metric] {
-        &[Metric { name: UNTAR, unit: "files/s" }, Metric { name: FIND, unit: "files/s" }, Metric { name: REMOVE, unit: "files/s" }]
+        &[
+            Metric {
+                name: UNTAR,
+                unit: "files/s",
+            },
+            Metric {
+                name: FIND,
+                unit: "files/s",
+            },
+            Metric {
+                name: REMOVE,
+                unit: "files/s",
+            },
+        ]
     }
 
     fn aims(&self) -> &'static [Aim] {
@@ -41,15 +54,30 @@ impl Load for Tree {
                 Aim::ours(UNTAR, Reference::To(Column::Fuse), Bound::AtLeast(0.5)),
                 Aim::ours(FIND, Reference::To(Column::Fuse), Bound::AtLeast(0.9)),
                 Aim::ours(REMOVE, Reference::To(Column::Fuse), Bound::AtLeast(0.45)),
-                Aim { column: Column::Ring, ..Aim::ours(UNTAR, Reference::To(Column::Plain), Bound::AtLeast(0.5)) },
-                Aim { column: Column::Ring, ..Aim::ours(FIND, Reference::To(Column::Plain), Bound::AtLeast(0.45)) },
-                Aim { column: Column::Ring, ..Aim::ours(REMOVE, Reference::To(Column::Plain), Bound::AtLeast(0.4)) },
+                Aim {
+                    column: Column::Ring,
+                    ..Aim::ours(UNTAR, Reference::To(Column::Plain), Bound::AtLeast(0.5))
+                },
+                Aim {
+                    column: Column::Ring,
+                    ..Aim::ours(FIND, Reference::To(Column::Plain), Bound::AtLeast(0.45))
+                },
+                Aim {
+                    column: Column::Ring,
+                    ..Aim::ours(REMOVE, Reference::To(Column::Plain), Bound::AtLeast(0.4))
+                },
             ]
         }
     }
 
     fn columns(&self) -> &'static [Column] {
-        &[Column::Plain, Column::Fuse, Column::Ours, Column::Fsync, Column::Ring]
+        &[
+            Column::Plain,
+            Column::Fuse,
+            Column::Ours,
+            Column::Fsync,
+            Column::Ring,
+        ]
     }
 
     fn prepare(&mut self, rig: &mut Rig, _: Column) -> Result<()> {
@@ -61,11 +89,18 @@ impl Load for Tree {
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
         self.round += 1;
-        let archive = self.archive.as_ref().context("the archive is made in prepare")?;
+        let archive = self
+            .archive
+            .as_ref()
+            .context("the archive is made in prepare")?;
         let dir = rig.dir(column).join(self.round.to_string());
         fs::create_dir(&dir)?;
         let start = Instant::now();
-        run(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(&dir))?;
+        run(Command::new("tar")
+            .arg("-xf")
+            .arg(archive)
+            .arg("-C")
+            .arg(&dir))?;
         let untar = start.elapsed();
         let start = Instant::now();
         let found = walk(&dir)?;
@@ -76,7 +111,11 @@ impl Load for Tree {
         // Freed inodes and blocks are worked off for some seconds and would make the next column's creates dearer.
         std::thread::sleep(rig.size(Duration::from_secs(5), Duration::from_millis(200)));
         let rate = |took: Duration| found as f64 / took.as_secs_f64();
-        Ok(Readings::from([(UNTAR, rate(untar)), (FIND, rate(find)), (REMOVE, rate(remove))]))
+        Ok(Readings::from([
+            (UNTAR, rate(untar)),
+            (FIND, rate(find)),
+            (REMOVE, rate(remove)),
+        ]))
     }
 }
 
@@ -85,14 +124,23 @@ fn archive(rig: &Rig) -> Result<PathBuf> {
     let (root, archive) = (rig.path("tree"), rig.path("tree.tar"));
     let mut numbers = Numbers::new(11);
     for n in 0..rig.size(10_000, 1_000) {
-        let dir = root.join(format!("d{:03}/e{:02}", n / PER_DIRECTORY / 10, n / PER_DIRECTORY % 10));
+        let dir = root.join(format!(
+            "d{:03}/e{:02}",
+            n / PER_DIRECTORY / 10,
+            n / PER_DIRECTORY % 10
+        ));
         if n % PER_DIRECTORY == 0 {
             fs::create_dir_all(&dir)?;
         }
         let len = numbers.below(16 << 10) as usize;
         fs::write(dir.join(format!("file-{n:06}.c")), numbers.bytes(len))?;
     }
-    run(Command::new("tar").arg("-cf").arg(&archive).arg("-C").arg(&root).arg("."))?;
+    run(Command::new("tar")
+        .arg("-cf")
+        .arg(&archive)
+        .arg("-C")
+        .arg(&root)
+        .arg("."))?;
     fs::remove_dir_all(&root)?;
     Ok(archive)
 }
@@ -129,7 +177,16 @@ impl Load for Create {
     }
 
     fn metrics(&self) -> &'static [Metric] {
-        &[Metric { name: CREATE, unit: "µs" }, Metric { name: UNLINK, unit: "µs" }]
+        &[
+            Metric {
+                name: CREATE,
+                unit: "µs",
+            },
+            Metric {
+                name: UNLINK,
+                unit: "µs",
+            },
+        ]
     }
 
     fn aims(&self) -> &'static [Aim] {
@@ -143,25 +200,38 @@ impl Load for Create {
     }
 
     fn columns(&self) -> &'static [Column] {
-        &[Column::Plain, Column::Fuse, Column::Raw, Column::Ours, Column::Fsync, Column::Ring]
+        &[
+            Column::Plain,
+            Column::Fuse,
+            Column::Raw,
+            Column::Ours,
+            Column::Fsync,
+            Column::Ring,
+        ]
     }
 
     fn needs(&self) -> Needs {
-        Needs { wire: true, ..Needs::default() }
+        Needs {
+            wire: true,
+            ..Needs::default()
+        }
     }
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
         self.round += 1;
         let count = rig.size(2_000, 200);
         if column == Column::Raw {
-            let trip = echo_blocks(rig, 1 << 20, count, &mut Numbers::new(self.round))?.percentile_us(50.0);
+            let trip = echo_blocks(rig, 1 << 20, count, &mut Numbers::new(self.round))?
+                .percentile_us(50.0);
             return Ok(Readings::from([(CREATE, 2.0 * trip), (UNLINK, trip)]));
         }
         let dir = rig.dir(column).join(self.round.to_string());
         fs::create_dir(&dir)?;
         let data = Numbers::new(self.round).bytes(BLOCK);
         let (mut created, mut unlinked) = (Latencies::new()?, Latencies::new()?);
-        let paths: Vec<_> = (0..count).map(|n| dir.join(format!("file-{n:06}"))).collect();
+        let paths: Vec<_> = (0..count)
+            .map(|n| dir.join(format!("file-{n:06}")))
+            .collect();
         for path in &paths {
             created.time(|| Ok(File::create_new(path)?.write_all(&data)?))?;
         }
@@ -172,11 +242,19 @@ impl Load for Create {
         fs::remove_dir(&dir)?;
         // Freed inodes and blocks are worked off for some seconds and would make the next column's creates dearer.
         std::thread::sleep(rig.size(Duration::from_secs(5), Duration::from_millis(200)));
-        Ok(Readings::from([(CREATE, created.percentile_us(50.0)), (UNLINK, unlinked.percentile_us(50.0))]))
+        Ok(Readings::from([
+            (CREATE, created.percentile_us(50.0)),
+            (UNLINK, unlinked.percentile_us(50.0)),
+        ]))
     }
 
     fn floor(&self, round: &Round) -> Option<Readings> {
         let (fuse, raw) = (round.get(&Column::Fuse)?, round.get(&Column::Raw)?);
-        Some([CREATE, UNLINK].into_iter().map(|metric| (metric, fuse[metric] + raw[metric])).collect())
+        Some(
+            [CREATE, UNLINK]
+                .into_iter()
+                .map(|metric| (metric, fuse[metric] + raw[metric]))
+                .collect(),
+        )
     }
 }

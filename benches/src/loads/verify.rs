@@ -25,11 +25,20 @@ impl Load for Verify {
     }
 
     fn metrics(&self) -> &'static [Metric] {
-        &[Metric { name: RATE, unit: "MB/s" }]
+        &[Metric {
+            name: RATE,
+            unit: "MB/s",
+        }]
     }
 
     fn aims(&self) -> &'static [Aim] {
-        &const { [Aim::ours(RATE, Reference::To(Column::Peer), Bound::AtLeast(0.8))] }
+        &const {
+            [Aim::ours(
+                RATE,
+                Reference::To(Column::Peer),
+                Bound::AtLeast(0.8),
+            )]
+        }
     }
 
     fn columns(&self) -> &'static [Column] {
@@ -52,13 +61,18 @@ impl Load for Verify {
             std::thread::scope(|scope| {
                 let other = scope.spawn(|| b3sum(&second));
                 b3sum(&rig.dir(column))?;
-                other.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+                other
+                    .join()
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             })?;
         } else {
             rig.pair.as_ref().context("no pair")?.verify(rig)?;
         }
         let bytes = (files(rig) * 4096 + size(rig)) as f64;
-        Ok(Readings::from([(RATE, bytes / 1e6 / start.elapsed().as_secs_f64())]))
+        Ok(Readings::from([(
+            RATE,
+            bytes / 1e6 / start.elapsed().as_secs_f64(),
+        )]))
     }
 }
 
@@ -78,6 +92,13 @@ fn lay(rig: &Rig, root: &Path) -> Result<()> {
 
 fn b3sum(root: &Path) -> Result<()> {
     let mut find = Command::new("sh");
-    find.args(["-c", "find \"$1\" -type f -print0 | xargs -0 b3sum > /dev/null", "sh"]).arg(root);
-    run(&mut find).map(drop).context("b3sum: is it installed (apt-get install b3sum)?")
+    find.args([
+        "-c",
+        "find \"$1\" -type f -print0 | xargs -0 b3sum > /dev/null",
+        "sh",
+    ])
+    .arg(root);
+    run(&mut find)
+        .map(drop)
+        .context("b3sum: is it installed (apt-get install b3sum)?")
 }

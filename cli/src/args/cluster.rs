@@ -187,18 +187,31 @@ pub enum StateWord {
 impl WaitArgs {
     /// The state that is waited for.
     pub fn wanted(&self) -> Option<StateWord> {
-        StateWord::ALL.into_iter().find(|state| self.state.to_str() == Some(state.word()))
+        StateWord::ALL
+            .into_iter()
+            .find(|state| self.state.to_str() == Some(state.word()))
     }
 }
 
 fn state_word(word: &str) -> Result<PathBuf, String> {
-    let found = StateWord::ALL.into_iter().find(|state| state.word().eq_ignore_ascii_case(word));
-    found.map(|state| state.word().into()).ok_or_else(|| "expected STOP, WAIT, ALONE, PRIM, SECOND or UP".into())
+    let found = StateWord::ALL
+        .into_iter()
+        .find(|state| state.word().eq_ignore_ascii_case(word));
+    found
+        .map(|state| state.word().into())
+        .ok_or_else(|| "expected STOP, WAIT, ALONE, PRIM, SECOND or UP".into())
 }
 
 impl StateWord {
     /// All of them.
-    const ALL: [StateWord; 6] = [StateWord::Stop, StateWord::Wait, StateWord::Alone, StateWord::Prim, StateWord::Second, StateWord::Up];
+    const ALL: [StateWord; 6] = [
+        StateWord::Stop,
+        StateWord::Wait,
+        StateWord::Alone,
+        StateWord::Prim,
+        StateWord::Second,
+        StateWord::Up,
+    ];
 
     /// As it is in `status`.
     pub fn word(self) -> &'static str {

@@ -73,7 +73,12 @@ pub struct MountArgs {
     #[arg(long)]
     pub low_latency: bool,
     /// How the kernel hands requests over: `device`, or `io_uring` where it can (Linux 6.14)
-    #[arg(long, value_name = "WAY", default_value = "device", env = "UNDERSTUDY_FUSE_TRANSPORT")]
+    #[arg(
+        long,
+        value_name = "WAY",
+        default_value = "device",
+        env = "UNDERSTUDY_FUSE_TRANSPORT"
+    )]
     pub fuse_transport: fsrepl::node::options::Transport,
     /// Allow idmapped mounts of the directory, for containers with users of their own (Linux 6.12)
     #[arg(long)]
@@ -99,7 +104,12 @@ pub struct ReceiveArgs {
     #[arg(long, value_name = "IP:PORT", value_parser = address)]
     pub listen: SocketAddr,
     /// Key file shared by both servers (mode 0600, see `understudy keygen`); encrypts all traffic
-    #[arg(long, value_name = "FILE", required_unless_present = "insecure", conflicts_with = "insecure")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        required_unless_present = "insecure",
+        conflicts_with = "insecure"
+    )]
     pub key: Option<PathBuf>,
     /// No key: anybody who reaches the port can read and change the data
     #[arg(long)]

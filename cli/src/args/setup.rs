@@ -111,7 +111,9 @@ pub struct CreateArgs {
 
 fn setting(word: &str) -> Result<(String, String), String> {
     match word.split_once('=') {
-        Some((key, value)) if !key.trim().is_empty() => Ok((key.trim().to_owned(), value.to_owned())),
+        Some((key, value)) if !key.trim().is_empty() => {
+            Ok((key.trim().to_owned(), value.to_owned()))
+        }
         _ => Err("expected KEY=VALUE, such as directory=/srv/db".into()),
     }
 }
@@ -130,7 +132,12 @@ pub struct InitArgs {
     #[arg(long, value_name = "NAME")]
     pub name: String,
     /// This machine's addresses, in order of networks [default: the one that it reaches others from]
-    #[arg(long, value_name = "IP[,IP]...", value_delimiter = ',', conflicts_with = "node")]
+    #[arg(
+        long,
+        value_name = "IP[,IP]...",
+        value_delimiter = ',',
+        conflicts_with = "node"
+    )]
     pub address: Vec<IpAddr>,
     /// A node with its addresses, in order of networks; the others join by themselves, or are named here, too
     #[arg(long, value_name = "NAME=IP[,IP]...", value_parser = node)]
@@ -192,7 +199,11 @@ pub struct JoinArgs {
 }
 
 fn name(word: &str) -> Result<String, String> {
-    if cluster::config::is_name(word) { Ok(word.to_owned()) } else { Err("expected letters, digits, `.`, `_` and `-`".into()) }
+    if cluster::config::is_name(word) {
+        Ok(word.to_owned())
+    } else {
+        Err("expected letters, digits, `.`, `_` and `-`".into())
+    }
 }
 
 /// A node as `init` is told of it.
@@ -205,11 +216,17 @@ pub struct NewNode {
 }
 
 fn node(word: &str) -> Result<NewNode, String> {
-    let expected = || "expected a name and addresses, such as alpha=10.0.0.1 or alpha=10.0.0.1,10.1.0.1".to_owned();
+    let expected = || {
+        "expected a name and addresses, such as alpha=10.0.0.1 or alpha=10.0.0.1,10.1.0.1"
+            .to_owned()
+    };
     let (name, addresses) = word.split_once('=').ok_or_else(expected)?;
     let addresses: Result<Vec<IpAddr>, _> = addresses.split(',').map(str::parse).collect();
     match addresses {
-        Ok(addresses) if !name.is_empty() => Ok(NewNode { name: name.to_owned(), addresses }),
+        Ok(addresses) if !name.is_empty() => Ok(NewNode {
+            name: name.to_owned(),
+            addresses,
+        }),
         _ => Err(expected()),
     }
 }

@@ -2,10 +2,13 @@
 //! in what has changed in the files. `notify test`: needs no daemon, so that it can be tried while the file is written.
 
 use crate::args::{
-    ConfigArgs, ConfigCheckArgs, ConfigCommand, ConfigDiffArgs, ConfigPushArgs, Global, NotifyArgs, NotifyCommand, ReloadArgs,
+    ConfigArgs, ConfigCheckArgs, ConfigCommand, ConfigDiffArgs, ConfigPushArgs, Global, NotifyArgs,
+    NotifyCommand, ReloadArgs,
 };
 use crate::{node, output};
-use cluster::api::{Change, Changes, Compared, Diff, Differences, Pushed, PushedTo, Request, Taken};
+use cluster::api::{
+    Change, Changes, Compared, Diff, Differences, Pushed, PushedTo, Request, Taken,
+};
 use cluster::config::check::{self, ConfigFinding, Severity, check_local, nodes_here};
 use cluster::config::load::{CLUSTER_FILE, MODULE_FILE, load_cluster_file, load_module_file};
 use cluster::config::{Cluster, Module, Problem, load_all, load_cluster};
@@ -44,15 +47,28 @@ fn check(args: &ConfigCheckArgs, global: &Global) -> Outcome {
         let (problems, findings) = (&report.problems, &report.findings);
         output::object(&json!({ "ok": sound, "problems": problems, "findings": findings }));
     } else {
-        report.problems.iter().for_each(|problem| output::line(&output::one_line(&problem.to_string())));
-        report.findings.iter().for_each(|finding| output::line(&output::one_line(&finding.to_string())));
+        report
+            .problems
+            .iter()
+            .for_each(|problem| output::line(&output::one_line(&problem.to_string())));
+        report
+            .findings
+            .iter()
+            .for_each(|finding| output::line(&output::one_line(&finding.to_string())));
     }
     match report.failure() {
         Some(failure) => Err(failure),
         None if global.json => Ok(()),
         None => {
-            let (count, what) = if args.files.is_empty() { (report.modules, "module") } else { (args.files.len(), "file") };
-            output::line(&format!("no mistakes found ({count} {what}{})", if count == 1 { "" } else { "s" }));
+            let (count, what) = if args.files.is_empty() {
+                (report.modules, "module")
+            } else {
+                (args.files.len(), "file")
+            };
+            output::line(&format!(
+                "no mistakes found ({count} {what}{})",
+                if count == 1 { "" } else { "s" }
+            ));
             Ok(())
         }
     }
@@ -60,7 +76,11 @@ fn check(args: &ConfigCheckArgs, global: &Global) -> Outcome {
 
 /// What has to be the same on all nodes and is not, where a daemon runs that can ask them.
 fn between_nodes(global: &Global) -> Result<Vec<ConfigFinding>, Failure> {
-    let Compared { mut findings, unreachable, .. } = match node::ask(global, &Request::ConfigFacts {}, node::ANSWER) {
+    let Compared {
+        mut findings,
+        unreachable,
+        ..
+    } = match node::ask(global, &Request::ConfigFacts {}, node::ANSWER) {
         Err(failure) if node::is_away(&failure) => return Ok(Vec::new()),
         answer => answer?,
     };
@@ -75,10 +95,21 @@ fn between_nodes(global: &Global) -> Result<Vec<ConfigFinding>, Failure> {
 
 /// Lines with `-` are here, lines with `+` there.
 fn diff(args: &ConfigDiffArgs, global: &Global) -> Outcome {
-    let answer: Differences = node::ask(global, &Request::ConfigDiff { node: args.node.clone() }, node::ANSWER)?;
+    let answer: Differences = node::ask(
+        global,
+        &Request::ConfigDiff {
+            node: args.node.clone(),
+        },
+        node::ANSWER,
+    )?;
     if let (true, Some(name)) = (answer.nodes.is_empty(), &args.node) {
         let why = format!("there is no other node {name}");
-        return Err(Failure::new(FailureKind::Usage, "cannot compare", why, "see `understudy status`"));
+        return Err(Failure::new(
+            FailureKind::Usage,
+            "cannot compare",
+            why,
+            "see `understudy status`",
+        ));
     }
     if global.json {
         output::object(&answer);
@@ -89,7 +120,12 @@ fn diff(args: &ConfigDiffArgs, global: &Global) -> Outcome {
             Diff::Text(_) => {}
             Diff::Unknown { error } => {
                 let cure = "see whether its daemon runs and can be reached";
-                return Err(Failure::new(FailureKind::Failed, format!("cannot compare with {}", one.node), error, cure));
+                return Err(Failure::new(
+                    FailureKind::Failed,
+                    format!("cannot compare with {}", one.node),
+                    error,
+                    cure,
+                ));
             }
         }
     }
@@ -106,20 +142,35 @@ fn tell_diff(name: &str, diff: &str) {
 }
 
 fn push(args: &ConfigPushArgs, global: &Global) -> Outcome {
-    let request = Request::ConfigPush { node: args.node.clone(), dry_run: args.pace.dry_run };
+    let request = Request::ConfigPush {
+        node: args.node.clone(),
+        dry_run: args.pace.dry_run,
+    };
     let answer: Pushed = node::ask(global, &request, args.pace.timeout)?;
     if global.json {
         output::object(&answer);
         return Ok(());
     }
-    answer.here.iter().flat_map(|here| &here.changes).for_each(|change| output::line(&format!("here: {}", reload_words(change))));
+    answer
+        .here
+        .iter()
+        .flat_map(|here| &here.changes)
+        .for_each(|change| output::line(&format!("here: {}", reload_words(change))));
     for PushedTo { node, answer } in &answer.nodes {
         match answer {
             Taken::Differs(diff) => tell_diff(node, diff),
             Taken::Changed(Changes { changes, .. }) => {
-                let before = if changes.is_empty() { ", and had it before" } else { "" };
-                output::line(&format!("{node}: has the configuration of this node now{before}"));
-                changes.iter().for_each(|change| output::line(&format!("  {}", reload_words(change))));
+                let before = if changes.is_empty() {
+                    ", and had it before"
+                } else {
+                    ""
+                };
+                output::line(&format!(
+                    "{node}: has the configuration of this node now{before}"
+                ));
+                changes
+                    .iter()
+                    .for_each(|change| output::line(&format!("  {}", reload_words(change))));
             }
         }
     }
@@ -132,18 +183,29 @@ impl Report {
     }
 
     fn errors(&self) -> impl Iterator<Item = &ConfigFinding> {
-        self.findings.iter().filter(|finding| finding.severity == Severity::Error)
+        self.findings
+            .iter()
+            .filter(|finding| finding.severity == Severity::Error)
     }
 
     /// The first mistake stands for all in the one line of the failure.
     fn failure(&self) -> Option<Failure> {
-        let first = self.problems.first().map(Problem::to_string).or_else(|| self.errors().next().map(words))?;
+        let first = self
+            .problems
+            .first()
+            .map(Problem::to_string)
+            .or_else(|| self.errors().next().map(words))?;
         let why = match self.mistakes() {
             1 => first,
             count => format!("{first} (and {} more)", count - 1),
         };
         let cure = "correct it, then run `understudy config check` again";
-        Some(Failure::new(FailureKind::Usage, "the configuration has mistakes", why, cure))
+        Some(Failure::new(
+            FailureKind::Usage,
+            "the configuration has mistakes",
+            why,
+            cure,
+        ))
     }
 }
 
@@ -171,12 +233,25 @@ fn directory(dir: &Path, args: &ConfigCheckArgs) -> Result<Report, Failure> {
     Ok(report)
 }
 
-fn machine(cluster: &Cluster, modules: &[Module], args: &ConfigCheckArgs) -> Result<Vec<ConfigFinding>, Failure> {
+fn machine(
+    cluster: &Cluster,
+    modules: &[Module],
+    args: &ConfigCheckArgs,
+) -> Result<Vec<ConfigFinding>, Failure> {
     if let Some(name) = &args.node {
         let node = cluster.node(name).ok_or_else(|| {
-            let known: Vec<&str> = cluster.nodes.iter().map(|node| node.name.as_str()).collect();
+            let known: Vec<&str> = cluster
+                .nodes
+                .iter()
+                .map(|node| node.name.as_str())
+                .collect();
             let why = format!("the cluster has no node {name}");
-            Failure::new(FailureKind::Usage, "cannot check", why, format!("name one of {}", known.join(", ")))
+            Failure::new(
+                FailureKind::Usage,
+                "cannot check",
+                why,
+                format!("name one of {}", known.join(", ")),
+            )
         })?;
         return Ok(check_local(cluster, modules, node));
     }
@@ -184,11 +259,19 @@ fn machine(cluster: &Cluster, modules: &[Module], args: &ConfigCheckArgs) -> Res
         [node] => check_local(cluster, modules, node),
         here => {
             let text = match here.len() {
-                0 => "this machine has none of the nodes' addresses: only the files were checked".into(),
-                count => format!("this machine has the addresses of {count} nodes: only the files were checked"),
+                0 => "this machine has none of the nodes' addresses: only the files were checked"
+                    .into(),
+                count => format!(
+                    "this machine has the addresses of {count} nodes: only the files were checked"
+                ),
             };
             let cure = "name the node with --node to check the machine as well".into();
-            vec![ConfigFinding { severity: Severity::Note, subject: "cluster".into(), text, cure }]
+            vec![ConfigFinding {
+                severity: Severity::Note,
+                subject: "cluster".into(),
+                text,
+                cure,
+            }]
         }
     })
 }
@@ -199,13 +282,25 @@ fn files(files: &[PathBuf], config: &Path) -> Result<Report, Failure> {
     for file in files {
         match file.file_name().and_then(|name| name.to_str()) {
             Some(MODULE_FILE) => match load_cluster_file(&cluster_of(file, config)) {
-                Ok(cluster) => report.problems.extend(load_module_file(file, &cluster).err().unwrap_or_default()),
+                Ok(cluster) => report
+                    .problems
+                    .extend(load_module_file(file, &cluster).err().unwrap_or_default()),
                 Err(problems) => report.problems.extend(problems),
             },
-            Some(name) if name.ends_with(".toml") => report.problems.extend(load_cluster_file(file).err().unwrap_or_default()),
+            Some(name) if name.ends_with(".toml") => report
+                .problems
+                .extend(load_cluster_file(file).err().unwrap_or_default()),
             _ => {
-                let why = format!("{} is neither a {CLUSTER_FILE} nor a {MODULE_FILE}", file.display());
-                return Err(Failure::new(FailureKind::Usage, "cannot check", why, "name configuration files, or none for all of them"));
+                let why = format!(
+                    "{} is neither a {CLUSTER_FILE} nor a {MODULE_FILE}",
+                    file.display()
+                );
+                return Err(Failure::new(
+                    FailureKind::Usage,
+                    "cannot check",
+                    why,
+                    "name configuration files, or none for all of them",
+                ));
             }
         }
     }
@@ -216,8 +311,13 @@ fn files(files: &[PathBuf], config: &Path) -> Result<Report, Failure> {
 /// `DIR/cluster.toml` for `DIR/modules/NAME/module.toml`, if it is there.
 fn cluster_of(file: &Path, config: &Path) -> PathBuf {
     let absolute = std::path::absolute(file).unwrap_or_else(|_| file.into());
-    let above = absolute.ancestors().nth(3).map(|dir| dir.join(CLUSTER_FILE));
-    above.filter(|cluster| cluster.is_file()).unwrap_or_else(|| config.join(CLUSTER_FILE))
+    let above = absolute
+        .ancestors()
+        .nth(3)
+        .map(|dir| dir.join(CLUSTER_FILE));
+    above
+        .filter(|cluster| cluster.is_file())
+        .unwrap_or_else(|| config.join(CLUSTER_FILE))
 }
 
 pub fn reload(args: &ReloadArgs, global: &Global) -> Outcome {
@@ -229,7 +329,10 @@ pub fn reload(args: &ReloadArgs, global: &Global) -> Outcome {
     if answer.changes.is_empty() {
         output::line("nothing has changed");
     }
-    answer.changes.iter().for_each(|change| output::line(&reload_words(change)));
+    answer
+        .changes
+        .iter()
+        .for_each(|change| output::line(&reload_words(change)));
     Ok(())
 }
 
@@ -242,26 +345,45 @@ pub fn notify(args: &NotifyArgs, global: &Global) -> Outcome {
     let NotifyCommand::Test = args.command;
     let what = "cannot tell anybody";
     let cluster = load_cluster(&global.config).map_err(|problems| {
-        Failure::new(FailureKind::Usage, what, Problem::first(&problems), "correct it; `understudy config check` shows everything")
+        Failure::new(
+            FailureKind::Usage,
+            what,
+            Problem::first(&problems),
+            "correct it; `understudy config check` shows everything",
+        )
     })?;
     let here = check::nodes_here(&cluster);
     let node = here.first().map_or("this machine", |node| &node.name);
     let told = notify::test(&cluster.notify, &cluster.name, node);
     if told.is_empty() {
         let cure = "say there who is to be told: `Notices` in docs/applications.md has examples";
-        return Err(Failure::new(FailureKind::Usage, what, "cluster.toml has no [notify]", cure));
+        return Err(Failure::new(
+            FailureKind::Usage,
+            what,
+            "cluster.toml has no [notify]",
+            cure,
+        ));
     }
     for (who, outcome) in &told {
         let error = outcome.as_ref().err();
         output::line(&if global.json {
-            json!({ "schema": output::SCHEMA, "event": "notified", "who": who, "error": error }).to_string()
+            json!({ "schema": output::SCHEMA, "event": "notified", "who": who, "error": error })
+                .to_string()
         } else {
             output::one_line(&format!("{who}: {}", error.map_or("told", String::as_str)))
         });
     }
-    match told.iter().find_map(|(who, outcome)| Some((who, outcome.as_ref().err()?))) {
+    match told
+        .iter()
+        .find_map(|(who, outcome)| Some((who, outcome.as_ref().err()?)))
+    {
         None => Ok(()),
-        Some((who, why)) => Err(Failure::new(FailureKind::Failed, format!("{who} failed"), why, "correct [notify] in cluster.toml")),
+        Some((who, why)) => Err(Failure::new(
+            FailureKind::Failed,
+            format!("{who} failed"),
+            why,
+            "correct [notify] in cluster.toml",
+        )),
     }
 }
 
@@ -281,7 +403,10 @@ mod tests {
     }
 
     fn none() -> ConfigCheckArgs {
-        ConfigCheckArgs { files: Vec::new(), node: None }
+        ConfigCheckArgs {
+            files: Vec::new(),
+            node: None,
+        }
     }
 
     #[test]
@@ -289,13 +414,32 @@ mod tests {
         let dir = folder(CLUSTER, MODULE);
         let report = directory(dir.path(), &none()).expect("checked");
         assert_eq!((report.mistakes(), report.modules), (0, 1));
-        assert!(report.findings[0].text.contains("none of the nodes' addresses"));
+        assert!(
+            report.findings[0]
+                .text
+                .contains("none of the nodes' addresses")
+        );
         assert!(report.failure().is_none());
-        let named = ConfigCheckArgs { node: Some("a".into()), ..none() };
-        let failure = directory(dir.path(), &named).expect("checked").failure().expect("the address is elsewhere");
+        let named = ConfigCheckArgs {
+            node: Some("a".into()),
+            ..none()
+        };
+        let failure = directory(dir.path(), &named)
+            .expect("checked")
+            .failure()
+            .expect("the address is elsewhere");
         assert_eq!(failure.kind.exit_code(), 2);
-        let unknown = ConfigCheckArgs { node: Some("b".into()), ..none() };
-        assert!(directory(dir.path(), &unknown).err().expect("refused").to_string().contains("no node b; name one of a"));
+        let unknown = ConfigCheckArgs {
+            node: Some("b".into()),
+            ..none()
+        };
+        assert!(
+            directory(dir.path(), &unknown)
+                .err()
+                .expect("refused")
+                .to_string()
+                .contains("no node b; name one of a")
+        );
     }
 
     #[test]
@@ -306,17 +450,32 @@ mod tests {
         let failure = report.failure().expect("mistakes");
         assert_eq!(failure.kind.exit_code(), 2);
         let told = failure.to_string();
-        assert!(told.contains("module.toml:2: boot: found 1, expected on, off or last (and 1 more)"), "{told}");
+        assert!(
+            told.contains("module.toml:2: boot: found 1, expected on, off or last (and 1 more)"),
+            "{told}"
+        );
     }
 
     #[test]
     fn single_files() {
         let dir = folder(CLUSTER, MODULE);
-        let (cluster, module) = (dir.path().join("cluster.toml"), dir.path().join("modules/m/module.toml"));
+        let (cluster, module) = (
+            dir.path().join("cluster.toml"),
+            dir.path().join("modules/m/module.toml"),
+        );
         let nowhere = Path::new("/nowhere");
-        assert_eq!(files(&[cluster, module.clone()], nowhere).expect("checked").mistakes(), 0);
+        assert_eq!(
+            files(&[cluster, module.clone()], nowhere)
+                .expect("checked")
+                .mistakes(),
+            0
+        );
         std::fs::write(dir.path().join("cluster.toml"), "").expect("written");
-        assert_eq!(files(&[module], nowhere).expect("checked").problems.len(), 4, "a module is judged by its cluster");
+        assert_eq!(
+            files(&[module], nowhere).expect("checked").problems.len(),
+            4,
+            "a module is judged by its cluster"
+        );
         assert!(files(&[dir.path().join("start")], nowhere).is_err());
     }
 }

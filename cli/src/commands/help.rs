@@ -15,10 +15,17 @@ pub fn completions(args: &CompletionsArgs) -> Outcome {
 
 pub fn man(args: &ManArgs) -> Outcome {
     match &args.all {
-        Some(directory) => clap_mangen::generate_to(Cli::command(), directory).map_err(|error| {
-            let what = format!("cannot write manual pages into {}", directory.display());
-            Failure::new(FailureKind::Failed, what, error.to_string(), "name a directory that exists and can be written")
-        })?,
+        Some(directory) => {
+            clap_mangen::generate_to(Cli::command(), directory).map_err(|error| {
+                let what = format!("cannot write manual pages into {}", directory.display());
+                Failure::new(
+                    FailureKind::Failed,
+                    what,
+                    error.to_string(),
+                    "name a directory that exists and can be written",
+                )
+            })?
+        }
         None => output::text(&page(args.command.as_deref())?),
     }
     Ok(())
@@ -29,15 +36,31 @@ fn page(command: Option<&str>) -> Result<String, Failure> {
     root.build();
     let shown = match command {
         None => root,
-        Some(word) => root.find_subcommand(word).filter(|found| !found.is_hide_set()).cloned().ok_or_else(|| {
-            let why = format!("`{word}` is no command");
-            Failure::new(FailureKind::Usage, "no such manual page", why, "see `understudy --help`")
-        })?,
+        Some(word) => root
+            .find_subcommand(word)
+            .filter(|found| !found.is_hide_set())
+            .cloned()
+            .ok_or_else(|| {
+                let why = format!("`{word}` is no command");
+                Failure::new(
+                    FailureKind::Usage,
+                    "no such manual page",
+                    why,
+                    "see `understudy --help`",
+                )
+            })?,
     };
     let mut page = Vec::new();
     clap_mangen::Man::new(shown)
         .render(&mut page)
-        .map_err(|error| Failure::new(FailureKind::Failed, "cannot make the manual page", error.to_string(), ""))?;
+        .map_err(|error| {
+            Failure::new(
+                FailureKind::Failed,
+                "cannot make the manual page",
+                error.to_string(),
+                "",
+            )
+        })?;
     Ok(String::from_utf8_lossy(&page).into_owned())
 }
 
@@ -49,8 +72,17 @@ mod tests {
     fn pages() {
         assert!(page(None).expect("a page").contains("understudy"));
         let mount = page(Some("mount")).expect("a page");
-        assert!(mount.contains("understudy\\-mount") && mount.contains("peer\\-timeout"), "{mount}");
+        assert!(
+            mount.contains("understudy\\-mount") && mount.contains("peer\\-timeout"),
+            "{mount}"
+        );
         assert!(!mount.contains("passthrough"));
-        assert_eq!(page(Some("demo-part")).expect_err("hidden").kind.exit_code(), 2);
+        assert_eq!(
+            page(Some("demo-part"))
+                .expect_err("hidden")
+                .kind
+                .exit_code(),
+            2
+        );
     }
 }

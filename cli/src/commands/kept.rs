@@ -64,8 +64,14 @@ impl Keeper {
         match self {
             Keeper::Engine(name) => engine::ask(&global.run, name, &request, PATIENCE),
             Keeper::Module(name, node) => {
-                let to = ToEngine { module: name.clone(), node: Some(node.clone()), directory: None, request };
-                node::ask(global, &api::Request::Engine(to), PATIENCE).map(|answer: Forwarded<A>| answer.answer)
+                let to = ToEngine {
+                    module: name.clone(),
+                    node: Some(node.clone()),
+                    directory: None,
+                    request,
+                };
+                node::ask(global, &api::Request::Engine(to), PATIENCE)
+                    .map(|answer: Forwarded<A>| answer.answer)
             }
         }
     }
@@ -73,7 +79,11 @@ impl Keeper {
     /// The trees that are kept there.
     fn trees(&self, global: &Global) -> Result<Vec<KeptTree>, Failure> {
         let Kept { kept, .. } = self.ask(Request::Kept {}, global)?;
-        let named = |tree| KeptTree { module: Some(self.name().to_owned()), node: self.node().map(str::to_owned), ..tree };
+        let named = |tree| KeptTree {
+            module: Some(self.name().to_owned()),
+            node: self.node().map(str::to_owned),
+            ..tree
+        };
         Ok(kept.into_iter().map(named).collect())
     }
 }
@@ -88,28 +98,50 @@ fn cluster(global: &Global) -> Result<ClusterStatus, Failure> {
 }
 
 /// The replicas that are meant: those of modules on all nodes that are heard, and the other engines of this node.
-fn keepers(name: Option<&str>, cluster: &ClusterStatus, global: &Global) -> Result<Vec<Keeper>, Failure> {
+fn keepers(
+    name: Option<&str>,
+    cluster: &ClusterStatus,
+    global: &Global,
+) -> Result<Vec<Keeper>, Failure> {
     let running = engine::list(&global.run)?;
     let mut keepers = Vec::new();
-    for module in cluster.modules.iter().filter(|module| module.is_mirror() && name.is_none_or(|name| name == module.name)) {
+    for module in cluster
+        .modules
+        .iter()
+        .filter(|module| module.is_mirror() && name.is_none_or(|name| name == module.name))
+    {
         let heard = module.nodes.iter().filter(|on| on.reachable);
         keepers.extend(heard.map(|on| Keeper::Module(module.name.clone(), on.node.clone())));
     }
     match name {
         Some(name) if cluster.module(name).is_some() => {}
         Some(name) => keepers.push(Keeper::Engine(replica::running(name, &running))),
-        None => keepers.extend(running.into_iter().filter(|name| !cluster.owns(name)).map(Keeper::Engine)),
+        None => keepers.extend(
+            running
+                .into_iter()
+                .filter(|name| !cluster.owns(name))
+                .map(Keeper::Engine),
+        ),
     }
     if keepers.is_empty() {
         return Err(match name {
             Some(name) => {
-                let cure = format!("start it, or look into .understudy/kept in its directories; `understudy status {name}` says how it is");
-                Failure::new(FailureKind::Refused, format!("cannot look at {name}"), "it does not run on any node that is heard", cure)
+                let cure = format!(
+                    "start it, or look into .understudy/kept in its directories; `understudy status {name}` says how it is"
+                );
+                Failure::new(
+                    FailureKind::Refused,
+                    format!("cannot look at {name}"),
+                    "it does not run on any node that is heard",
+                    cure,
+                )
             }
             None => {
-                let why = format!("no replica runs here (no control socket in {})", global.run.display());
-                let cure =
-                    "start one with `understudy start`, `understudy mount` or `understudy receive`, or name the right --run directory";
+                let why = format!(
+                    "no replica runs here (no control socket in {})",
+                    global.run.display()
+                );
+                let cure = "start one with `understudy start`, `understudy mount` or `understudy receive`, or name the right --run directory";
                 Failure::new(FailureKind::Unreachable, "cannot look", why, cure)
             }
         });
@@ -118,14 +150,22 @@ fn keepers(name: Option<&str>, cluster: &ClusterStatus, global: &Global) -> Resu
 }
 
 /// What is kept, and why some could not be asked; a failure if none could.
-fn look(name: Option<&str>, cluster: &ClusterStatus, global: &Global) -> Result<Vec<(Keeper, Vec<KeptTree>)>, Failure> {
+fn look(
+    name: Option<&str>,
+    cluster: &ClusterStatus,
+    global: &Global,
+) -> Result<Vec<(Keeper, Vec<KeptTree>)>, Failure> {
     let mut found = Vec::new();
     let mut last = None;
     for keeper in keepers(name, cluster, global)? {
         match keeper.trees(global) {
             Ok(trees) => found.push((keeper, trees)),
             Err(failure) => {
-                tracing::warn!(module = keeper.name(), node = keeper.node(), "not known what is kept there: {failure}");
+                tracing::warn!(
+                    module = keeper.name(),
+                    node = keeper.node(),
+                    "not known what is kept there: {failure}"
+                );
                 last = Some(failure);
             }
         }
@@ -139,24 +179,49 @@ fn look(name: Option<&str>, cluster: &ClusterStatus, global: &Global) -> Result<
 /// States from before a resync on this node: of its modules, whether an engine runs or not, and of other engines.
 fn states(name: Option<&str>, cluster: &ClusterStatus, global: &Global) -> Vec<(String, Shown)> {
     let running = engine::list(&global.run).unwrap_or_default();
-    let wanted = |one: &str| name.is_none_or(|name| name == one || replica::running(name, &running) == one);
-    let engines = running.iter().filter(|name| !cluster.owns(name) && wanted(name)).map(|name| {
-        let answer = engine::ask::<Kept>(&global.run, name, &Request::Kept {}, PATIENCE).unwrap_or_default();
-        (name.clone(), answer.consistent)
-    });
-    let of_modules =
-        cluster.modules.iter().filter(|module| wanted(&module.name)).map(|module| (module.name.clone(), module.consistent.clone()));
-    of_modules.chain(engines).filter_map(|(name, state)| Some((name, state?))).collect()
+    let wanted =
+        |one: &str| name.is_none_or(|name| name == one || replica::running(name, &running) == one);
+    let engines = running
+        .iter()
+        .filter(|name| !cluster.owns(name) && wanted(name))
+        .map(|name| {
+            let answer = engine::ask::<Kept>(&global.run, name, &Request::Kept {}, PATIENCE)
+                .unwrap_or_default();
+            (name.clone(), answer.consistent)
+        });
+    let of_modules = cluster
+        .modules
+        .iter()
+        .filter(|module| wanted(&module.name))
+        .map(|module| (module.name.clone(), module.consistent.clone()));
+    of_modules
+        .chain(engines)
+        .filter_map(|(name, state)| Some((name, state?)))
+        .collect()
 }
 
 /// Puts the state from before an unfinished resync back.
 fn restore(name: &str, args: &KeptArgs, global: &Global) -> Outcome {
-    let answer: PutBack = if cluster(global)?.module(name).is_some_and(ModuleStatus::is_mirror) {
-        let asked = api::Request::PutBack { module: name.to_owned(), node: args.node.clone(), dry_run: args.dry_run };
+    let answer: PutBack = if cluster(global)?
+        .module(name)
+        .is_some_and(ModuleStatus::is_mirror)
+    {
+        let asked = api::Request::PutBack {
+            module: name.to_owned(),
+            node: args.node.clone(),
+            dry_run: args.dry_run,
+        };
         node::ask(global, &asked, PUT_BACK)?
     } else {
         let running = engine::list(&global.run)?;
-        engine::ask(&global.run, &replica::running(name, &running), &Request::KeptRestore { dry_run: args.dry_run }, PUT_BACK)?
+        engine::ask(
+            &global.run,
+            &replica::running(name, &running),
+            &Request::KeptRestore {
+                dry_run: args.dry_run,
+            },
+            PUT_BACK,
+        )?
     };
     if global.json {
         output::object(&answer);
@@ -167,7 +232,9 @@ fn restore(name: &str, args: &KeptArgs, global: &Global) -> Outcome {
              `understudy promote {name} --accept outdated` serves from it"
         ));
     } else {
-        output::line(&format!("the state of {name} from before the resync can be put back; nothing was changed"));
+        output::line(&format!(
+            "the state of {name} from before the resync can be put back; nothing was changed"
+        ));
     }
     Ok(())
 }
@@ -188,27 +255,42 @@ fn list(name: Option<&str>, global: &Global) -> Outcome {
             state["module"] = json!(name);
             state
         };
-        output::object(&json!({ "kept": all, "consistent": states.iter().map(named).collect::<Vec<_>>() }));
+        output::object(
+            &json!({ "kept": all, "consistent": states.iter().map(named).collect::<Vec<_>>() }),
+        );
         return Ok(());
     }
-    states.iter().for_each(|(name, state)| output::text(&render::consistent(name, state)));
+    states
+        .iter()
+        .for_each(|(name, state)| output::text(&render::consistent(name, state)));
     if all.is_empty() && !states.is_empty() {
         return Ok(());
     }
     if all.is_empty() {
         output::line("nothing is kept");
     } else {
-        all.iter().for_each(|tree| output::text(&render::kept(tree)));
+        all.iter()
+            .for_each(|tree| output::text(&render::kept(tree)));
     }
     Ok(())
 }
 
 /// Who has the tree of this name.
 fn keeper_of(name: Option<&str>, id: &str, what: &str, global: &Global) -> Result<Keeper, Failure> {
-    let found = look(name, &cluster(global)?, global)?.into_iter().find(|(_, trees)| trees.iter().any(|tree| tree.id == id));
+    let found = look(name, &cluster(global)?, global)?
+        .into_iter()
+        .find(|(_, trees)| trees.iter().any(|tree| tree.id == id));
     found.map(|(keeper, _)| keeper).ok_or_else(|| {
-        let (why, cure) = ("nothing of that name is kept", "`understudy kept` lists what is");
-        Failure::new(FailureKind::Failed, format!("cannot {what} {id}"), why, cure)
+        let (why, cure) = (
+            "nothing of that name is kept",
+            "`understudy kept` lists what is",
+        );
+        Failure::new(
+            FailureKind::Failed,
+            format!("cannot {what} {id}"),
+            why,
+            cure,
+        )
     })
 }
 
@@ -226,7 +308,13 @@ fn remove(name: Option<&str>, id: &str, global: &Global) -> Outcome {
 fn export(name: Option<&str>, id: &str, to: &str, global: &Global) -> Outcome {
     let keeper = keeper_of(name, id, "copy", global)?;
     let to = std::path::absolute(to).unwrap_or_else(|_| Path::new(to).to_owned());
-    let answer: Exported = keeper.ask(Request::KeptExport { id: id.to_owned(), to: to.clone() }, global)?;
+    let answer: Exported = keeper.ask(
+        Request::KeptExport {
+            id: id.to_owned(),
+            to: to.clone(),
+        },
+        global,
+    )?;
     let (name, node) = (keeper.name(), keeper.node());
     if global.json {
         let mut value = json!(answer);
@@ -241,6 +329,9 @@ fn export(name: Option<&str>, id: &str, to: &str, global: &Global) -> Outcome {
     } else {
         "only what had changed there: single files can be used, a database cannot be started on it"
     };
-    output::line(&output::one_line(&format!("{}{place} holds {what}", to.display())));
+    output::line(&output::one_line(&format!(
+        "{}{place} holds {what}",
+        to.display()
+    )));
     Ok(())
 }

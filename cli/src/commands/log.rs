@@ -16,28 +16,57 @@ const WAIT: Duration = Duration::from_secs(10);
 const AGAIN: Duration = Duration::from_secs(1);
 
 pub fn log(args: &LogArgs, global: &Global) -> Outcome {
-    let asked = node::ask::<Events>(global, &request(args, &Log { count: Some(args.lines.into()), ..Log::default() }), node::ANSWER);
+    let asked = node::ask::<Events>(
+        global,
+        &request(
+            args,
+            &Log {
+                count: Some(args.lines.into()),
+                ..Log::default()
+            },
+        ),
+        node::ANSWER,
+    );
     let answer = match asked {
         Ok(answer) => answer,
-        Err(failure) if node::is_away(&failure) && !args.follow && args.node.is_none() => return from_file(args, global, failure),
+        Err(failure) if node::is_away(&failure) && !args.follow && args.node.is_none() => {
+            return from_file(args, global, failure);
+        }
         Err(failure) => return Err(failure),
     };
-    answer.events.iter().for_each(|entry| show(entry, global.json));
-    if args.follow { follow(args, answer.position, global) } else { Ok(()) }
+    answer
+        .events
+        .iter()
+        .for_each(|entry| show(entry, global.json));
+    if args.follow {
+        follow(args, answer.position, global)
+    } else {
+        Ok(())
+    }
 }
 
 fn request(args: &LogArgs, log: &Log) -> Request {
-    Request::Log(Log { module: args.module.clone(), node: args.node.clone(), ..log.clone() })
+    Request::Log(Log {
+        module: args.module.clone(),
+        node: args.node.clone(),
+        ..log.clone()
+    })
 }
 
 /// What was written is there without a daemon as well.
 fn from_file(args: &LogArgs, global: &Global, away: Failure) -> Outcome {
-    let file = global.state.join("log").join(format!("{}.log", args.module));
+    let file = global
+        .state
+        .join("log")
+        .join(format!("{}.log", args.module));
     if args.module.contains('/') || !file.is_file() {
         return Err(away);
     }
     let count = args.lines as usize;
-    let found = events::read(&file, count).map_err(|why| Failure { why: format!("{}; its file: {why}", away.why), ..away })?;
+    let found = events::read(&file, count).map_err(|why| Failure {
+        why: format!("{}; its file: {why}", away.why),
+        ..away
+    })?;
     found.iter().for_each(|entry| show(entry, global.json));
     Ok(())
 }
@@ -45,7 +74,12 @@ fn from_file(args: &LogArgs, global: &Global, away: Failure) -> Outcome {
 /// Until it is interrupted.
 fn follow(args: &LogArgs, mut after: u64, global: &Global) -> Outcome {
     loop {
-        let wait = Log { after: Some(after), count: Some(1000), wait_ms: WAIT.as_millis() as u64, ..Log::default() };
+        let wait = Log {
+            after: Some(after),
+            count: Some(1000),
+            wait_ms: WAIT.as_millis() as u64,
+            ..Log::default()
+        };
         match node::ask::<Events>(global, &request(args, &wait), node::ANSWER) {
             Ok(answer) => {
                 for entry in answer.events {
@@ -62,7 +96,11 @@ fn follow(args: &LogArgs, mut after: u64, global: &Global) -> Outcome {
 }
 
 fn show(entry: &Entry, as_json: bool) {
-    output::line(&if as_json { json!(entry).to_string() } else { render::cluster::logged(entry) });
+    output::line(&if as_json {
+        json!(entry).to_string()
+    } else {
+        render::cluster::logged(entry)
+    });
 }
 
 /// Between two looks.
@@ -72,7 +110,12 @@ pub fn wait(args: &WaitArgs, global: &Global) -> Outcome {
     let started = Instant::now();
     let wanted = args.wanted().ok_or_else(|| {
         let why = format!("{} is no state", args.state.display());
-        Failure::new(FailureKind::Usage, "cannot wait", why, "name STOP, WAIT, ALONE, PRIM, SECOND or UP with --state")
+        Failure::new(
+            FailureKind::Usage,
+            "cannot wait",
+            why,
+            "name STOP, WAIT, ALONE, PRIM, SECOND or UP with --state",
+        )
     })?;
     let mut module = node::module(global, &args.module)?;
     let name = args.node.clone().unwrap_or_else(|| module.node.clone());
@@ -93,8 +136,18 @@ pub fn wait(args: &WaitArgs, global: &Global) -> Outcome {
         }
         if started.elapsed() >= args.timeout {
             let what = format!("{} is not {} on {name}", args.module, wanted.word());
-            let why = format!("it is {} ({}): {}", on.state, on.readiness.word(), on.reason);
-            return Err(Failure::new(FailureKind::TimedOut, what, why, format!("see `understudy log {}`", args.module)));
+            let why = format!(
+                "it is {} ({}): {}",
+                on.state,
+                on.readiness.word(),
+                on.reason
+            );
+            return Err(Failure::new(
+                FailureKind::TimedOut,
+                what,
+                why,
+                format!("see `understudy log {}`", args.module),
+            ));
         }
         std::thread::sleep(LOOK);
         // A daemon may be restarted meanwhile.
@@ -129,14 +182,40 @@ mod tests {
     #[test]
     fn what_serves_has_to_be_ready_and_what_rests_has_not() {
         let on = |state: &str, readiness: Readiness, reachable| {
-            let said_last = Standing { state: state.into(), readiness, ..Standing::default() };
-            OnNode { said_last, reachable, ..OnNode::default() }
+            let said_last = Standing {
+                state: state.into(),
+                readiness,
+                ..Standing::default()
+            };
+            OnNode {
+                said_last,
+                reachable,
+                ..OnNode::default()
+            }
         };
-        assert!(arrived(&on("PRIM", Readiness::Ready, true), StateWord::Prim));
-        assert!(!arrived(&on("PRIM", Readiness::Transient, true), StateWord::Prim));
-        assert!(!arrived(&on("PRIM", Readiness::Ready, false), StateWord::Prim));
-        assert!(!arrived(&on("ALONE", Readiness::Ready, true), StateWord::Prim));
-        assert!(arrived(&on("WAIT", Readiness::Transient, true), StateWord::Wait));
-        assert!(arrived(&on("STOP", Readiness::NotReady, true), StateWord::Stop));
+        assert!(arrived(
+            &on("PRIM", Readiness::Ready, true),
+            StateWord::Prim
+        ));
+        assert!(!arrived(
+            &on("PRIM", Readiness::Transient, true),
+            StateWord::Prim
+        ));
+        assert!(!arrived(
+            &on("PRIM", Readiness::Ready, false),
+            StateWord::Prim
+        ));
+        assert!(!arrived(
+            &on("ALONE", Readiness::Ready, true),
+            StateWord::Prim
+        ));
+        assert!(arrived(
+            &on("WAIT", Readiness::Transient, true),
+            StateWord::Wait
+        ));
+        assert!(arrived(
+            &on("STOP", Readiness::NotReady, true),
+            StateWord::Stop
+        ));
     }
 }

@@ -22,7 +22,10 @@ use fsrepl::node::options::Outcome;
 /// Runs the command that was asked for.
 pub fn run(cli: &Cli) -> Outcome {
     let global = &cli.global;
-    if matches!(cli.command, Command::Stop(_) | Command::Swap(_) | Command::Shutdown(_) | Command::Release(_)) {
+    if matches!(
+        cli.command,
+        Command::Stop(_) | Command::Swap(_) | Command::Shutdown(_) | Command::Release(_)
+    ) {
         step_aside(global);
     }
     match &cli.command {
@@ -74,7 +77,10 @@ pub fn run(cli: &Cli) -> Outcome {
 
 /// Whoever stands in a replicated directory when its node leaves it is ended, and this command is to tell what came of that.
 fn step_aside(global: &Global) {
-    if [&global.config, &global.state, &global.run].iter().all(|place| place.is_absolute()) {
+    if [&global.config, &global.state, &global.run]
+        .iter()
+        .all(|place| place.is_absolute())
+    {
         // Where it cannot, it stays where it is, and goes with the others.
         let _ = std::env::set_current_dir("/");
     }

@@ -22,21 +22,39 @@ pub(super) fn usage(what: &str, why: &dyn std::fmt::Display, cure: &str) -> Fail
 }
 
 fn find(name: &str) -> Result<&'static Template, Failure> {
-    templates::find(name).map_err(|why| usage("cannot use that template", &why, "see `understudy module templates`"))
+    templates::find(name).map_err(|why| {
+        usage(
+            "cannot use that template",
+            &why,
+            "see `understudy module templates`",
+        )
+    })
 }
 
 fn list(args: &TemplatesArgs, global: &Global) -> Outcome {
     let one = args.name.as_deref().map(find).transpose()?;
-    let all: Vec<&Template> = one.map_or_else(|| templates::templates().iter().collect(), |one| vec![one]);
+    let all: Vec<&Template> =
+        one.map_or_else(|| templates::templates().iter().collect(), |one| vec![one]);
     if global.json {
         let templates: Vec<Value> = all.iter().map(|template| describe(template)).collect();
         output::line(&json!({ "schema": output::SCHEMA, "templates": templates }).to_string());
     } else if one.is_some() {
-        all.iter().for_each(|template| output::text(&keys(template)));
+        all.iter()
+            .for_each(|template| output::text(&keys(template)));
     } else {
-        let width = all.iter().map(|template| template.name.len()).max().unwrap_or(0);
+        let width = all
+            .iter()
+            .map(|template| template.name.len())
+            .max()
+            .unwrap_or(0);
         for template in all {
-            output::line(&format!("{:<width$}  {:<7}  {}{}", template.name, template.kind, template.summary, proof(template)));
+            output::line(&format!(
+                "{:<width$}  {:<7}  {}{}",
+                template.name,
+                template.kind,
+                template.summary,
+                proof(template)
+            ));
         }
         output::line("\nthe keys of one: understudy module templates NAME");
     }
@@ -44,7 +62,11 @@ fn list(args: &TemplatesArgs, global: &Global) -> Outcome {
 }
 
 fn proof(template: &Template) -> String {
-    if template.proven { format!(" (tested with {})", template.proven_on) } else { " (not tested with the application)".into() }
+    if template.proven {
+        format!(" (tested with {})", template.proven_on)
+    } else {
+        " (not tested with the application)".into()
+    }
 }
 
 fn describe(template: &Template) -> Value {
@@ -58,14 +80,23 @@ fn describe(template: &Template) -> Value {
 }
 
 fn keys(template: &Template) -> String {
-    let mut text = format!("{}  {}\n  {}{}\n", template.name, template.kind, template.summary, proof(template));
+    let mut text = format!(
+        "{}  {}\n  {}{}\n",
+        template.name,
+        template.kind,
+        template.summary,
+        proof(template)
+    );
     for key in &template.keys {
         let need = match (&key.default, key.required) {
             (_, true) => "needed".to_owned(),
             (Some(default), _) => format!("default {default}"),
             (None, _) => "may be left out".to_owned(),
         };
-        text += &format!("  --set {}={}\n      {} ({need})\n", key.name, key.example, key.meaning);
+        text += &format!(
+            "  --set {}={}\n      {} ({need})\n",
+            key.name, key.example, key.meaning
+        );
     }
     text
 }
@@ -75,14 +106,23 @@ fn create(args: &CreateArgs, global: &Global) -> Outcome {
     let mut values = Values::new();
     for (key, value) in &args.set {
         if values.insert(key.clone(), value.clone()).is_some() {
-            return Err(usage("cannot make the module", &format!("{key} is set twice"), "set it once"));
+            return Err(usage(
+                "cannot make the module",
+                &format!("{key} is set twice"),
+                "set it once",
+            ));
         }
     }
-    let seen = args.from_unit.as_deref().map(|unit| super::unit::propose(unit, &mut values)).transpose()?;
+    let seen = args
+        .from_unit
+        .as_deref()
+        .map(|unit| super::unit::propose(unit, &mut values))
+        .transpose()?;
     let template = find(args.from.as_deref().unwrap_or(crate::unit::TEMPLATE))?;
     let cure = format!("see `understudy module templates {}`", template.name);
     let found = find_out(template, &mut values, &global.config)?;
-    let mut files = templates::render(template, &values).map_err(|why| usage("cannot make the module", &why, &cure))?;
+    let mut files = templates::render(template, &values)
+        .map_err(|why| usage("cannot make the module", &why, &cure))?;
     if let Some(seen) = &seen {
         files[0].bytes = seen.complete(&files[0].bytes);
     }
@@ -100,12 +140,22 @@ fn create(args: &CreateArgs, global: &Global) -> Outcome {
         }
         seen.iter().for_each(|seen| output::text(&seen.words()));
     }
-    tell(&folder, &files, checked.as_deref(), (args, template), global);
+    tell(
+        &folder,
+        &files,
+        checked.as_deref(),
+        (args, template),
+        global,
+    );
     match checked.unwrap_or_default().first() {
         None => Ok(()),
         Some(first) => {
             let what = format!("{} was made, and has to be corrected", folder.display());
-            Err(usage(&what, first, "correct it, then run `understudy config check`"))
+            Err(usage(
+                &what,
+                first,
+                "correct it, then run `understudy config check`",
+            ))
         }
     }
 }
@@ -116,7 +166,9 @@ pub(super) fn problems(directory: &Path, name: &str) -> Option<Vec<Problem>> {
         return None;
     }
     Some(match config::load_cluster(directory) {
-        Ok(cluster) => config::load_module(directory, name, &cluster).err().unwrap_or_default(),
+        Ok(cluster) => config::load_module(directory, name, &cluster)
+            .err()
+            .unwrap_or_default(),
         Err(problems) => problems,
     })
 }
@@ -127,32 +179,58 @@ pub(super) fn tell_files(files: &[Rendered], global: &Global) {
             .iter()
             .map(|file| json!({ "path": file.path, "executable": file.executable, "text": String::from_utf8_lossy(&file.bytes) }))
             .collect();
-        return output::line(&json!({ "schema": output::SCHEMA, "event": "dry_run", "files": all }).to_string());
+        return output::line(
+            &json!({ "schema": output::SCHEMA, "event": "dry_run", "files": all }).to_string(),
+        );
     }
     for file in files {
         let mark = if file.executable { " (executable)" } else { "" };
-        output::line(&format!("==> {}{mark} <==\n{}", file.path, String::from_utf8_lossy(&file.bytes)));
+        output::line(&format!(
+            "==> {}{mark} <==\n{}",
+            file.path,
+            String::from_utf8_lossy(&file.bytes)
+        ));
     }
 }
 
-fn tell(folder: &Path, files: &[Rendered], checked: Option<&[Problem]>, (args, template): (&CreateArgs, &Template), global: &Global) {
+fn tell(
+    folder: &Path,
+    files: &[Rendered],
+    checked: Option<&[Problem]>,
+    (args, template): (&CreateArgs, &Template),
+    global: &Global,
+) {
     if global.json {
         let paths: Vec<&str> = files.iter().map(|file| file.path.as_str()).collect();
         let value = json!({ "schema": output::SCHEMA, "module": args.name, "folder": folder.display().to_string(), "files": paths,
                             "checked": checked.is_some(), "problems": checked.unwrap_or_default() });
         return output::line(&value.to_string());
     }
-    output::line(&format!("{} made from {}", folder.display(), args.from_unit.as_deref().unwrap_or(template.name)));
+    output::line(&format!(
+        "{} made from {}",
+        folder.display(),
+        args.from_unit.as_deref().unwrap_or(template.name)
+    ));
     match checked {
-        None => output::line("not checked: there is no cluster.toml yet; make one with `understudy init`"),
+        None => output::line(
+            "not checked: there is no cluster.toml yet; make one with `understudy init`",
+        ),
         Some([]) => {
             let start = match template.kind.as_str() {
-                "mirror" => format!("on the node that has the good data `understudy promote {} --accept first`", args.name),
+                "mirror" => format!(
+                    "on the node that has the good data `understudy promote {} --accept first`",
+                    args.name
+                ),
                 _ => format!("`understudy start {}`", args.name),
             };
-            output::line(&format!("next: `understudy config push`, then {start}; {}/README.md has more", folder.display()));
+            output::line(&format!(
+                "next: `understudy config push`, then {start}; {}/README.md has more",
+                folder.display()
+            ));
         }
-        Some(problems) => problems.iter().for_each(|problem| output::line(&output::one_line(&problem.to_string()))),
+        Some(problems) => problems
+            .iter()
+            .for_each(|problem| output::line(&output::one_line(&problem.to_string()))),
     }
 }
 
@@ -164,7 +242,13 @@ mod tests {
     fn every_template_says_what_it_takes() {
         for template in templates::templates() {
             let text = keys(template);
-            assert!(template.keys.iter().all(|key| text.contains(&format!("--set {}=", key.name))), "{text}");
+            assert!(
+                template
+                    .keys
+                    .iter()
+                    .all(|key| text.contains(&format!("--set {}=", key.name))),
+                "{text}"
+            );
         }
     }
 }

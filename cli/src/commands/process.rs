@@ -1,7 +1,9 @@
 //! What runs one process in the foreground: a directory by hand (`mount` on the primary, `receive` on the secondary, `keygen` for the
 //! secret of the pair), one module's `engine` for the daemon, this node's `daemon`, and the `witness` on a third host.
 
-use crate::args::{DaemonArgs, EngineArgs, Global, KeygenArgs, MountArgs, ReceiveArgs, WitnessArgs};
+use crate::args::{
+    DaemonArgs, EngineArgs, Global, KeygenArgs, MountArgs, ReceiveArgs, WitnessArgs,
+};
 use crate::{engine, output, replica, stream};
 use cluster::daemon::{self, AfterExit, Options};
 use cluster::witness::WitnessServer;
@@ -41,7 +43,10 @@ fn options(args: &MountArgs, global: &Global) -> Result<MountOptions, Failure> {
 }
 
 pub fn receive(args: &ReceiveArgs, global: &Global) -> Outcome {
-    engine::receive::run(receive_options(args, global)?, output::reporter(global.json))
+    engine::receive::run(
+        receive_options(args, global)?,
+        output::reporter(global.json),
+    )
 }
 
 fn receive_options(args: &ReceiveArgs, global: &Global) -> Result<ReceiveOptions, Failure> {
@@ -67,7 +72,12 @@ pub fn engine(args: &EngineArgs, global: &Global) -> Outcome {
 pub fn daemon(args: &DaemonArgs, global: &Global) -> Outcome {
     let program = std::env::current_exe().map_err(|why| {
         let cure = "mount /proc";
-        Failure::new(FailureKind::Failed, "cannot tell where this program is", why.to_string(), cure)
+        Failure::new(
+            FailureKind::Failed,
+            "cannot tell where this program is",
+            why.to_string(),
+            cure,
+        )
     })?;
     let options = Options {
         config: global.config.clone(),
@@ -95,8 +105,15 @@ pub fn daemon(args: &DaemonArgs, global: &Global) -> Outcome {
 
 /// The same process with the same words: whoever looks after this daemon has nothing to do. Returns only when that fails.
 fn anew(program: &Path) -> Failure {
-    let why = Command::new(program).args(std::env::args_os().skip(1)).exec();
-    Failure::new(FailureKind::Failed, "the daemon cannot begin anew", why.to_string(), "start it: `systemctl start understudy`")
+    let why = Command::new(program)
+        .args(std::env::args_os().skip(1))
+        .exec();
+    Failure::new(
+        FailureKind::Failed,
+        "the daemon cannot begin anew",
+        why.to_string(),
+        "start it: `systemctl start understudy`",
+    )
 }
 
 /// Where the records are, below the state directory.
@@ -105,7 +122,12 @@ const RECORDS: &str = "witness";
 pub fn witness(args: &WitnessArgs, global: &Global) -> Outcome {
     // Before anything is started, so that no signal is missed.
     let mut signals = Signals::new([SIGTERM, SIGINT]).map_err(|why| {
-        Failure::new(FailureKind::Failed, "cannot run the witness", why.to_string(), "see the log for what happened before")
+        Failure::new(
+            FailureKind::Failed,
+            "cannot run the witness",
+            why.to_string(),
+            "see the log for what happened before",
+        )
     })?;
     let server = WitnessServer::start(args.listen, &args.keys, &global.state.join(RECORDS))?;
     output::reporter(global.json)(EngineEvent::Ready);
@@ -120,7 +142,9 @@ pub fn keygen(args: &KeygenArgs, global: &Global) -> Outcome {
     output::line(&if global.json {
         json!({"schema": output::SCHEMA, "file": file}).to_string()
     } else {
-        format!("{file} made; the other server has to have the same file, and nobody else: mode 0600")
+        format!(
+            "{file} made; the other server has to have the same file, and nobody else: mode 0600"
+        )
     });
     Ok(())
 }

@@ -30,7 +30,9 @@ pub fn sync(args: &SyncArgs, global: &Global) -> Outcome {
     let start = Instant::now();
     let Synced { nodes, .. } = replica.ask(Request::Sync {}, args.timeout, global)?;
     if global.json {
-        output::object(&json!({ "name": replica.name(), "synced": true, "nodes": nodes, "seconds": start.elapsed().as_secs_f64() }));
+        output::object(
+            &json!({ "name": replica.name(), "synced": true, "nodes": nodes, "seconds": start.elapsed().as_secs_f64() }),
+        );
     }
     Ok(())
 }
@@ -83,22 +85,35 @@ fn until_in_sync(replica: &Replica, args: &ResyncArgs, global: &Global, start: I
         }
         if start.elapsed() > args.timeout {
             let what = format!("{} is not in sync yet", replica.name());
-            return Err(Failure::new(FailureKind::TimedOut, what, status.reason, "look again with `understudy status`"));
+            return Err(Failure::new(
+                FailureKind::TimedOut,
+                what,
+                status.reason,
+                "look again with `understudy status`",
+            ));
         }
         std::thread::sleep(LOOK_EVERY);
     }
 }
 
 fn bar() -> ProgressBar {
-    let style = ProgressStyle::with_template("{bar:30} {msg}").unwrap_or_else(|_| ProgressStyle::default_bar());
-    ProgressBar::new(0).with_style(style).with_message("connecting")
+    let style = ProgressStyle::with_template("{bar:30} {msg}")
+        .unwrap_or_else(|_| ProgressStyle::default_bar());
+    ProgressBar::new(0)
+        .with_style(style)
+        .with_message("connecting")
 }
 
 /// Bytes are what takes the time; where there are none, objects.
 fn show(bar: &ProgressBar, status: &Status) {
-    let Some(resync) = &status.resync else { return bar.set_message(status.reason.clone()) };
-    let (all, done) =
-        if resync.bytes_total > 0 { (resync.bytes_total, resync.bytes_done) } else { (resync.files_total, resync.files_done) };
+    let Some(resync) = &status.resync else {
+        return bar.set_message(status.reason.clone());
+    };
+    let (all, done) = if resync.bytes_total > 0 {
+        (resync.bytes_total, resync.bytes_done)
+    } else {
+        (resync.files_total, resync.files_done)
+    };
     bar.set_length(all);
     bar.set_position(done.min(all));
     bar.set_message(render::progress(resync));
@@ -116,7 +131,11 @@ pub fn verify(args: &VerifyArgs, global: &Global) -> Outcome {
         }
         return Ok(());
     }
-    let wish = Request::Verify { repair: args.repair, direct: args.direct, max_rate: args.max_rate.unwrap_or(0) };
+    let wish = Request::Verify {
+        repair: args.repair,
+        direct: args.direct,
+        max_rate: args.max_rate.unwrap_or(0),
+    };
     let begun: VerifyStatus = replica.ask(wish, ANSWER, global)?;
     if args.no_wait {
         if global.json {
@@ -140,7 +159,11 @@ fn tell(verify: &VerifyStatus, name: &str) {
 }
 
 /// Until it has ended. Whoever interrupts this does not want it to go on.
-fn until_compared(replica: &Replica, args: &VerifyArgs, global: &Global) -> Result<VerifyStatus, Failure> {
+fn until_compared(
+    replica: &Replica,
+    args: &VerifyArgs,
+    global: &Global,
+) -> Result<VerifyStatus, Failure> {
     let interrupted = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM] {
         // Without it an interruption leaves the comparison running, and status shows that.
@@ -155,7 +178,11 @@ fn until_compared(replica: &Replica, args: &VerifyArgs, global: &Global) -> Resu
             if let Some(bar) = &bar {
                 bar.finish_and_clear();
             }
-            return if stopping && start.elapsed() > args.timeout { Err(late(replica.name(), args)) } else { Ok(look) };
+            return if stopping && start.elapsed() > args.timeout {
+                Err(late(replica.name(), args))
+            } else {
+                Ok(look)
+            };
         }
         if let Some(bar) = &bar {
             bar.set_length(look.objects_total);
@@ -171,35 +198,67 @@ fn until_compared(replica: &Replica, args: &VerifyArgs, global: &Global) -> Resu
 }
 
 fn verify_bar() -> ProgressBar {
-    let style = ProgressStyle::with_template("{bar:30} {pos}/{len} objects  {msg}").unwrap_or_else(|_| ProgressStyle::default_bar());
+    let style = ProgressStyle::with_template("{bar:30} {pos}/{len} objects  {msg}")
+        .unwrap_or_else(|_| ProgressStyle::default_bar());
     ProgressBar::new(0).with_style(style)
 }
 
 fn late(name: &str, args: &VerifyArgs) -> Failure {
-    let why = format!("it was not done after {}", humantime::format_duration(args.timeout));
-    Failure::new(FailureKind::TimedOut, format!("{name} is not verified"), why, "give it a longer --timeout")
+    let why = format!(
+        "it was not done after {}",
+        humantime::format_duration(args.timeout)
+    );
+    Failure::new(
+        FailureKind::TimedOut,
+        format!("{name} is not verified"),
+        why,
+        "give it a longer --timeout",
+    )
 }
 
 /// What the end of a verify means to whoever asked for it.
 fn judge(name: &str, ended: &VerifyStatus) -> Outcome {
-    let failed = |why: &str, cure: &str| Err(Failure::new(FailureKind::Failed, format!("{name} is not verified"), why, cure));
+    let failed = |why: &str, cure: &str| {
+        Err(Failure::new(
+            FailureKind::Failed,
+            format!("{name} is not verified"),
+            why,
+            cure,
+        ))
+    };
     let count = ended.difference_count;
     let (why, cure) = match (ended.phase, ended.left_count) {
-        (VerifyPhase::Stopped, _) => return failed("it was stopped", "start it again when there is time"),
+        (VerifyPhase::Stopped, _) => {
+            return failed("it was stopped", "start it again when there is time");
+        }
         (VerifyPhase::Done, _) if count == 0 => return Ok(()),
-        (VerifyPhase::Done, None) => {
-            (format!("{count} differences were found"), format!("`understudy verify {name} --repair` sends them again from here"))
-        }
-        (VerifyPhase::Done, Some(0)) => {
-            (format!("{count} differences were found, and have been repaired"), "find out what changed the other copy".into())
-        }
+        (VerifyPhase::Done, None) => (
+            format!("{count} differences were found"),
+            format!("`understudy verify {name} --repair` sends them again from here"),
+        ),
+        (VerifyPhase::Done, Some(0)) => (
+            format!("{count} differences were found, and have been repaired"),
+            "find out what changed the other copy".into(),
+        ),
         (VerifyPhase::Done, Some(left)) => (
-            format!("{count} differences were found, and {left} are left after they were sent again"),
+            format!(
+                "{count} differences were found, and {left} are left after they were sent again"
+            ),
             "look at the other server's log and disk".into(),
         ),
-        _ => return failed(ended.reason.as_deref().unwrap_or("no reason given"), "look at `understudy status`, and start it again"),
+        _ => {
+            return failed(
+                ended.reason.as_deref().unwrap_or("no reason given"),
+                "look at `understudy status`, and start it again",
+            );
+        }
     };
-    Err(Failure::new(FailureKind::Differs, format!("the copies of {name} differed"), why, cure))
+    Err(Failure::new(
+        FailureKind::Differs,
+        format!("the copies of {name} differed"),
+        why,
+        cure,
+    ))
 }
 
 // `understudy release`: replicated directories of this node become plain ones again. The package calls it before it goes, so
@@ -213,42 +272,85 @@ pub fn release(args: &ReleaseArgs, global: &Global) -> Outcome {
     let is = |name: &str, word: &str| name == word || name.split(':').next() == Some(word);
     let meant = |name: &str| args.names.is_empty() || args.names.iter().any(|word| is(name, word));
     let watched = refuse_running(&meant, global)?;
-    let records: Vec<Record> = Registry::new(&global.state).all()?.into_iter().filter(|record| meant(&record.name)).collect();
-    if let Some(word) = args.names.iter().find(|word| !records.iter().any(|record| is(&record.name, word))) {
+    let records: Vec<Record> = Registry::new(&global.state)
+        .all()?
+        .into_iter()
+        .filter(|record| meant(&record.name))
+        .collect();
+    if let Some(word) = args
+        .names
+        .iter()
+        .find(|word| !records.iter().any(|record| is(&record.name, word)))
+    {
         let cure = "`understudy release --dry-run` lists what there is";
-        return Err(Failure::new(FailureKind::Usage, format!("cannot release {word}"), "this node has no replica of that name", cure));
+        return Err(Failure::new(
+            FailureKind::Usage,
+            format!("cannot release {word}"),
+            "this node has no replica of that name",
+            cure,
+        ));
     }
     if args.dry_run {
-        records.iter().for_each(|record| tell_released("dry_run", "would be a plain directory again", record, global));
+        records.iter().for_each(|record| {
+            tell_released(
+                "dry_run",
+                "would be a plain directory again",
+                record,
+                global,
+            )
+        });
         return Ok(());
     }
     if let Some(name) = watched.filter(|_| !records.is_empty()) {
         let why = format!("the daemon of this node still looks after {name}");
         let cure = "`systemctl stop understudy` first; for one module of several, remove its folder and say `understudy reload`";
-        return Err(Failure::new(FailureKind::Refused, "cannot release anything", why, cure));
+        return Err(Failure::new(
+            FailureKind::Refused,
+            "cannot release anything",
+            why,
+            cure,
+        ));
     }
     // All are looked at before the first one is changed.
-    let opened = records.iter().map(|record| open(record, args, global)).collect::<Result<Vec<_>, _>>()?;
+    let opened = records
+        .iter()
+        .map(|record| open(record, args, global))
+        .collect::<Result<Vec<_>, _>>()?;
     for (record, offline) in records.iter().zip(opened) {
         let older = data(&offline) == Some(Data::Outdated);
         offline.release(&global.state)?;
-        let words =
-            if older { "is a plain directory again; its data is older than the other node's" } else { "is a plain directory again" };
+        let words = if older {
+            "is a plain directory again; its data is older than the other node's"
+        } else {
+            "is a plain directory again"
+        };
         tell_released("released", words, record, global);
     }
     Ok(())
 }
 
 /// Gives a module that is meant and that a daemon knows, though it is stopped.
-fn refuse_running(meant: &dyn Fn(&str) -> bool, global: &Global) -> Result<Option<String>, Failure> {
+fn refuse_running(
+    meant: &dyn Fn(&str) -> bool,
+    global: &Global,
+) -> Result<Option<String>, Failure> {
     let refuse = |name: &str, cure: String| {
-        Err(Failure::new(FailureKind::Refused, "cannot leave this node's directories", format!("{name} runs here"), cure))
+        Err(Failure::new(
+            FailureKind::Refused,
+            "cannot leave this node's directories",
+            format!("{name} runs here"),
+            cure,
+        ))
     };
     let mut watched = None;
     let mut running = engine::list(&global.run)?;
     match node::status(global, None) {
         Ok(cluster) => {
-            let here = |module: &ModuleStatus| module.on(&cluster.node).is_some_and(|on| on.state != "STOP");
+            let here = |module: &ModuleStatus| {
+                module
+                    .on(&cluster.node)
+                    .is_some_and(|on| on.state != "STOP")
+            };
             for module in cluster.modules.iter().filter(|module| meant(&module.name)) {
                 if here(module) {
                     let (name, node) = (&module.name, &cluster.node);
@@ -261,8 +363,18 @@ fn refuse_running(meant: &dyn Fn(&str) -> bool, global: &Global) -> Result<Optio
             }
         }
         Err(failure) if node::is_away(&failure) => {
-            let files = std::fs::read_dir(&global.run).into_iter().flatten().flatten();
-            running.extend(files.filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(APPLICATION)?.to_owned())));
+            let files = std::fs::read_dir(&global.run)
+                .into_iter()
+                .flatten()
+                .flatten();
+            running.extend(files.filter_map(|file| {
+                Some(
+                    file.file_name()
+                        .to_str()?
+                        .strip_suffix(APPLICATION)?
+                        .to_owned(),
+                )
+            }));
         }
         Err(failure) => return Err(failure),
     }
@@ -281,7 +393,10 @@ fn open(record: &Record, args: &ReleaseArgs, global: &Global) -> Result<Offline,
         true => failure,
         false => {
             let file = Registry::new(&global.state).path(dir);
-            let cure = format!("mount the disk it is on, or remove {} if it was deleted on purpose", file.display());
+            let cure = format!(
+                "mount the disk it is on, or remove {} if it was deleted on purpose",
+                file.display()
+            );
             Failure { cure, ..failure }
         }
     })?;
@@ -292,14 +407,25 @@ fn open(record: &Record, args: &ReleaseArgs, global: &Global) -> Result<Offline,
             names => format!("understudy release {}", names.join(" ")),
         };
         let cure = format!("if that may be forgotten: `{again} --accept {word}`");
-        Err(Failure::new(FailureKind::Refused, format!("cannot make {} a plain directory again", record.dir), why, &cure))
+        Err(Failure::new(
+            FailureKind::Refused,
+            format!("cannot make {} a plain directory again", record.dir),
+            why,
+            &cure,
+        ))
     };
     let kept = !keeping::offline(dir)?.kept.is_empty();
     if data(&offline) == Some(Data::Inconsistent) && !args.accept.contains(&Gone::Inconsistent) {
-        return refused("it is a copy that was never finished: files of different moments", "inconsistent");
+        return refused(
+            "it is a copy that was never finished: files of different moments",
+            "inconsistent",
+        );
     }
     if kept && !args.accept.contains(&Gone::Kept) {
-        return refused("data that gave way is kept in it, and would be lost: `understudy kept` shows it, and copies it out", "kept");
+        return refused(
+            "data that gave way is kept in it, and would be lost: `understudy kept` shows it, and copies it out",
+            "kept",
+        );
     }
     Ok(offline)
 }

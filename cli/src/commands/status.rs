@@ -81,15 +81,32 @@ impl Status {
             Err(failure) if node::is_away(&failure) => {
                 let replicas = engines(name, global)?;
                 let unwatched = unwatched(&replicas, global);
-                return Ok(Status { daemon: None, replicas, away: Some(failure), unwatched });
+                return Ok(Status {
+                    daemon: None,
+                    replicas,
+                    away: Some(failure),
+                    unwatched,
+                });
             }
             Err(failure) => return Err(failure),
         };
-        let known = |daemon, replicas| Status { daemon, replicas, away: None, unwatched: Vec::new() };
-        let running: Vec<String> = engine::list(&global.run)?.into_iter().filter(|running| !cluster.owns(running)).collect();
+        let known = |daemon, replicas| Status {
+            daemon,
+            replicas,
+            away: None,
+            unwatched: Vec::new(),
+        };
+        let running: Vec<String> = engine::list(&global.run)?
+            .into_iter()
+            .filter(|running| !cluster.owns(running))
+            .collect();
         match name {
             None => {
-                let replicas = if running.is_empty() { Vec::new() } else { all(&global.run, &running)? };
+                let replicas = if running.is_empty() {
+                    Vec::new()
+                } else {
+                    all(&global.run, &running)?
+                };
                 Ok(known(Some(cluster), replicas))
             }
             Some(name) if cluster.module(name).is_some() => {
@@ -101,7 +118,9 @@ impl Status {
                 if running.contains(&name) {
                     return Ok(known(None, vec![look(&global.run, &name)?]));
                 }
-                Err(node::module(global, word).err().unwrap_or_else(|| nothing(&global.run)))
+                Err(node::module(global, word)
+                    .err()
+                    .unwrap_or_else(|| nothing(&global.run)))
             }
         }
     }
@@ -109,8 +128,12 @@ impl Status {
     /// The daemon's answer is the contract's form; without one the replicas are what there is.
     fn json(&self) -> Value {
         match &self.daemon {
-            None if self.unwatched.is_empty() => json!({ "schema": output::SCHEMA, "modules": self.replicas }),
-            None => json!({ "schema": output::SCHEMA, "modules": self.replicas, "verdicts": self.unwatched }),
+            None if self.unwatched.is_empty() => {
+                json!({ "schema": output::SCHEMA, "modules": self.replicas })
+            }
+            None => {
+                json!({ "schema": output::SCHEMA, "modules": self.replicas, "verdicts": self.unwatched })
+            }
             Some(cluster) => {
                 let mut value = json!(cluster);
                 if !self.replicas.is_empty() {
@@ -123,12 +146,20 @@ impl Status {
 
     fn text(&self, colours: bool) -> String {
         let now = SystemTime::now();
-        let mut blocks: Vec<String> = self.replicas.iter().map(|replica| replica.text(now)).collect();
+        let mut blocks: Vec<String> = self
+            .replicas
+            .iter()
+            .map(|replica| replica.text(now))
+            .collect();
         if let Some(cluster) = &self.daemon {
             blocks.insert(0, render::cluster::cluster(cluster, now, colours));
         }
         if !self.unwatched.is_empty() {
-            let told = self.unwatched.iter().flat_map(render::cluster::told).map(|line| line.trim_start().to_owned() + "\n");
+            let told = self
+                .unwatched
+                .iter()
+                .flat_map(render::cluster::told)
+                .map(|line| line.trim_start().to_owned() + "\n");
             blocks.insert(0, told.collect());
         }
         blocks.join("\n")
@@ -137,11 +168,20 @@ impl Status {
 
 /// Modules of the daemon that is gone, among what runs.
 fn unwatched(replicas: &[EngineAnswer], global: &Global) -> Vec<Verdict> {
-    let ours =
-        replicas.iter().filter_map(EngineAnswer::known).filter(|replica| cluster::engine::is_of_a_module(&global.run, &replica.name));
-    let serves = |replica: &engine::api::Status| matches!(replica.state, State::Prim | State::Alone);
-    let mut found: Vec<Verdict> =
-        ours.map(|replica| verdict::unwatched(replica.name.split(':').next().unwrap_or(&replica.name), serves(replica))).collect();
+    let ours = replicas
+        .iter()
+        .filter_map(EngineAnswer::known)
+        .filter(|replica| cluster::engine::is_of_a_module(&global.run, &replica.name));
+    let serves =
+        |replica: &engine::api::Status| matches!(replica.state, State::Prim | State::Alone);
+    let mut found: Vec<Verdict> = ours
+        .map(|replica| {
+            verdict::unwatched(
+                replica.name.split(':').next().unwrap_or(&replica.name),
+                serves(replica),
+            )
+        })
+        .collect();
     // Several directories of one module say the same.
     found.dedup();
     found
@@ -167,7 +207,10 @@ fn all(status: &Path, running: &[String]) -> Result<Vec<EngineAnswer>, Failure> 
         replicas.push(look(status, name).unwrap_or_else(|failure| {
             let error = failure.to_string();
             last = Some(failure);
-            EngineAnswer::Silent { name: name.clone(), error }
+            EngineAnswer::Silent {
+                name: name.clone(),
+                error,
+            }
         }));
     }
     match last {
@@ -181,7 +224,10 @@ fn nothing(status: &Path) -> Failure {
     Failure::new(
         FailureKind::Unreachable,
         "no status",
-        format!("no daemon and no replica runs here (no control socket in {})", status.display()),
+        format!(
+            "no daemon and no replica runs here (no control socket in {})",
+            status.display()
+        ),
         "start the daemon with `systemctl start understudy`, or a replica with `understudy mount` or `understudy receive`, \
          or name the right --run directory",
     )
@@ -196,14 +242,31 @@ fn check(name: Option<&str>, global: &Global) -> Outcome {
     let (code, line) = match known {
         Ok(cluster) => render::cluster::plugin_line(&cluster, name, SystemTime::now()),
         Err(failure) if node::is_away(&failure) => {
-            let left = engines(name, global).map(|replicas| unwatched(&replicas, global)).unwrap_or_default();
-            let found: Vec<_> = left.iter().map(|verdict| (verdict.level, verdict.to_string())).collect();
+            let left = engines(name, global)
+                .map(|replicas| unwatched(&replicas, global))
+                .unwrap_or_default();
+            let found: Vec<_> = left
+                .iter()
+                .map(|verdict| (verdict.level, verdict.to_string()))
+                .collect();
             match found.len() {
-                0 => (3, format!("UNDERSTUDY UNKNOWN - {}", output::one_line(&failure.to_string()))),
+                0 => (
+                    3,
+                    format!(
+                        "UNDERSTUDY UNKNOWN - {}",
+                        output::one_line(&failure.to_string())
+                    ),
+                ),
                 count => render::cluster::plugin_text(found, String::new, count),
             }
         }
-        Err(failure) => (3, format!("UNDERSTUDY UNKNOWN - {}", output::one_line(&failure.to_string()))),
+        Err(failure) => (
+            3,
+            format!(
+                "UNDERSTUDY UNKNOWN - {}",
+                output::one_line(&failure.to_string())
+            ),
+        ),
     };
     if global.json {
         output::object(&json!({ "code": code, "text": line }));
@@ -216,7 +279,12 @@ fn check(name: Option<&str>, global: &Global) -> Outcome {
         2 => FailureKind::Usage,
         _ => FailureKind::Refused,
     };
-    Err(Failure::new(kind, "not everything is fine", "the line above says what", "see `understudy status`"))
+    Err(Failure::new(
+        kind,
+        "not everything is fine",
+        "the line above says what",
+        "see `understudy status`",
+    ))
 }
 
 /// Until it is interrupted. Once something was shown, a daemon that goes away is waited for.
@@ -229,7 +297,10 @@ fn watch(name: Option<&str>, global: &Global) -> Outcome {
             Ok(now) => {
                 trouble = None;
                 if terminal {
-                    output::text(&format!("{CLEAR}{}", now.text(stream::colours(&std::io::stdout()))));
+                    output::text(&format!(
+                        "{CLEAR}{}",
+                        now.text(stream::colours(&std::io::stdout()))
+                    ));
                 } else {
                     tell_changes(before.as_ref(), &now, global.json);
                 }
@@ -259,14 +330,26 @@ fn tell_changes(before: Option<&Status>, now: &Status, json: bool) {
     let time = output::time(SystemTime::now());
     if let Some(cluster) = &now.daemon {
         let old = before.and_then(|before| before.daemon.as_ref());
-        render::cluster::changes(old, cluster).iter().for_each(|line| output::line(&format!("{time}  {line}")));
+        render::cluster::changes(old, cluster)
+            .iter()
+            .for_each(|line| output::line(&format!("{time}  {line}")));
     }
     let state = |replica: &EngineAnswer| match replica {
-        EngineAnswer::Known(status) => format!("{}  {}  {}", status.name, render::standing(status), status.reason),
+        EngineAnswer::Known(status) => format!(
+            "{}  {}  {}",
+            status.name,
+            render::standing(status),
+            status.reason
+        ),
         EngineAnswer::Silent { name, error } => format!("{name}  {error}"),
     };
     for replica in &now.replicas {
-        if !before.is_some_and(|before| before.replicas.iter().any(|old| state(old) == state(replica))) {
+        if !before.is_some_and(|before| {
+            before
+                .replicas
+                .iter()
+                .any(|old| state(old) == state(replica))
+        }) {
             output::line(&output::one_line(&format!("{time}  {}", state(replica))));
         }
     }
@@ -289,11 +372,21 @@ fn still(mut status: Value) -> Value {
 
 pub fn farm(args: &FarmArgs, global: &Global) -> Outcome {
     let FarmCommand::Whose { client, module } = &args.command;
-    let answer: Owners = node::ask(global, &Request::Whose { client: client.clone(), module: module.clone() }, node::ANSWER)?;
+    let answer: Owners = node::ask(
+        global,
+        &Request::Whose {
+            client: client.clone(),
+            module: module.clone(),
+        },
+        node::ANSWER,
+    )?;
     if global.json {
         output::object(&answer);
     } else {
-        answer.rules.iter().for_each(|rule| output::line(&output::one_line(&served_by(rule))));
+        answer
+            .rules
+            .iter()
+            .for_each(|rule| output::line(&output::one_line(&served_by(rule))));
     }
     Ok(())
 }
@@ -301,7 +394,10 @@ pub fn farm(args: &FarmArgs, global: &Global) -> Outcome {
 fn served_by(rule: &Whose) -> String {
     let server = match &rule.server {
         Some(server) => format!("goes to {server}"),
-        None => "goes nowhere: nobody serves, or the rule looks at the client's port and none was given".into(),
+        None => {
+            "goes nowhere: nobody serves, or the rule looks at the client's port and none was given"
+                .into()
+        }
     };
     format!("{} ({} {}): {server}", rule.rule, rule.protocol, rule.port)
 }

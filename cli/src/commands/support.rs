@@ -21,7 +21,13 @@ const FILES: usize = 1024;
 /// An engine answers from memory.
 const ANSWER: Duration = Duration::from_secs(5);
 /// What is told of the system.
-const SYSTEM: [&str; 5] = ["/proc/version", "/proc/mounts", "/proc/meminfo", "/proc/loadavg", "/proc/uptime"];
+const SYSTEM: [&str; 5] = [
+    "/proc/version",
+    "/proc/mounts",
+    "/proc/meminfo",
+    "/proc/loadavg",
+    "/proc/uptime",
+];
 
 pub fn run(args: &SupportArgs, global: &Global) -> Outcome {
     let mut file = create(&args.file)?;
@@ -31,10 +37,22 @@ pub fn run(args: &SupportArgs, global: &Global) -> Outcome {
         Ok(cluster) => {
             own.insert(0, named("status.json", pretty(&json!(cluster))));
             nodes.push(json!({ "node": cluster.node, "files": own }));
-            for other in cluster.nodes.iter().filter(|other| other.node != cluster.node) {
-                match node::ask::<Bundle>(global, &Request::Support { node: Some(other.node.clone()) }, node::ANSWER) {
+            for other in cluster
+                .nodes
+                .iter()
+                .filter(|other| other.node != cluster.node)
+            {
+                match node::ask::<Bundle>(
+                    global,
+                    &Request::Support {
+                        node: Some(other.node.clone()),
+                    },
+                    node::ANSWER,
+                ) {
                     Ok(bundle) => nodes.push(json!({ "node": other.node, "files": bundle.files })),
-                    Err(failure) => missing.push(json!({ "node": other.node, "error": failure.to_string() })),
+                    Err(failure) => {
+                        missing.push(json!({ "node": other.node, "error": failure.to_string() }))
+                    }
                 }
             }
         }
@@ -44,20 +62,31 @@ pub fn run(args: &SupportArgs, global: &Global) -> Outcome {
         }
     }
     let time = output::time(SystemTime::now());
-    let bundle =
-        json!({ "schema": output::SCHEMA, "time": time, "version": env!("CARGO_PKG_VERSION"), "nodes": nodes, "missing": missing });
-    file.write_all(pretty(&bundle).as_bytes()).and_then(|()| file.sync_all()).map_err(|why| cannot(&args.file, &why))?;
+    let bundle = json!({ "schema": output::SCHEMA, "time": time, "version": env!("CARGO_PKG_VERSION"), "nodes": nodes, "missing": missing });
+    file.write_all(pretty(&bundle).as_bytes())
+        .and_then(|()| file.sync_all())
+        .map_err(|why| cannot(&args.file, &why))?;
     tell(&args.file, &nodes, &missing, global);
     Ok(())
 }
 
 fn create(path: &Path) -> Result<File, Failure> {
-    File::options().write(true).create_new(true).mode(0o600).open(path).map_err(|why| cannot(path, &why))
+    File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)
+        .map_err(|why| cannot(path, &why))
 }
 
 fn cannot(path: &Path, why: &std::io::Error) -> Failure {
     let cure = "name a new file in a directory that exists and has room";
-    Failure::new(FailureKind::Failed, format!("cannot write {}", path.display()), why.to_string(), cure)
+    Failure::new(
+        FailureKind::Failed,
+        format!("cannot write {}", path.display()),
+        why.to_string(),
+        cure,
+    )
 }
 
 fn tell(path: &Path, nodes: &[Value], missing: &[Value], global: &Global) {
@@ -68,9 +97,17 @@ fn tell(path: &Path, nodes: &[Value], missing: &[Value], global: &Global) {
         return output::line(&value.to_string());
     }
     let names: Vec<String> = nodes.iter().map(|node| word(node, "node")).collect();
-    output::line(&output::one_line(&format!("{} made, of {}; look through it before you give it away", path.display(), names.join(", "))));
+    output::line(&output::one_line(&format!(
+        "{} made, of {}; look through it before you give it away",
+        path.display(),
+        names.join(", ")
+    )));
     for node in missing {
-        output::line(&output::one_line(&format!("without {}: {}", word(node, "node"), word(node, "error"))));
+        output::line(&output::one_line(&format!(
+            "without {}: {}",
+            word(node, "node"),
+            word(node, "error")
+        )));
     }
 }
 
@@ -96,7 +133,11 @@ fn files(global: &Global) -> Vec<Value> {
         let text = status.map_or_else(|failure| failure.to_string(), |status| pretty(&status));
         all.push(named(&format!("engine/{name}/status.json"), text));
     }
-    all.extend(SYSTEM.iter().map(|path| named(path.trim_start_matches('/'), tail(Path::new(path)))));
+    all.extend(
+        SYSTEM
+            .iter()
+            .map(|path| named(path.trim_start_matches('/'), tail(Path::new(path)))),
+    );
     all
 }
 
@@ -109,13 +150,23 @@ fn pretty(value: &Value) -> String {
 }
 
 fn short(path: &Path, below: &Path) -> String {
-    path.strip_prefix(below).unwrap_or(path).display().to_string()
+    path.strip_prefix(below)
+        .unwrap_or(path)
+        .display()
+        .to_string()
 }
 
 /// What a directory holds, sorted, with names that end so.
 fn listed(directory: &Path, end: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
-    let mut found: Vec<PathBuf> = entries.filter(|path| path.to_string_lossy().ends_with(end)).take(FILES).collect();
+    let entries = fs::read_dir(directory)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
+    let mut found: Vec<PathBuf> = entries
+        .filter(|path| path.to_string_lossy().ends_with(end))
+        .take(FILES)
+        .collect();
     found.sort();
     found
 }
@@ -132,5 +183,8 @@ fn tail(path: &Path) -> String {
         file.take(TAIL).read_to_end(&mut bytes)?;
         Ok(bytes)
     };
-    read().map_or_else(|why| format!("cannot be read: {why}"), |bytes| String::from_utf8_lossy(&bytes).into_owned())
+    read().map_or_else(
+        |why| format!("cannot be read: {why}"),
+        |bytes| String::from_utf8_lossy(&bytes).into_owned(),
+    )
 }

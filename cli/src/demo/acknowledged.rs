@@ -62,8 +62,13 @@ impl Recorder {
         let file = File::create(keep).map_err(failed("cannot record acknowledgements"))?;
         let known = Arc::new(Mutex::new(Known::default()));
         let shared = Arc::clone(&known);
-        let reader = std::thread::spawn(move || record(BufReader::new(from), BufWriter::new(file), &shared));
-        Ok(Recorder { known, reader: Some(reader), total: Latencies::new() })
+        let reader =
+            std::thread::spawn(move || record(BufReader::new(from), BufWriter::new(file), &shared));
+        Ok(Recorder {
+            known,
+            reader: Some(reader),
+            total: Latencies::new(),
+        })
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
@@ -101,7 +106,11 @@ impl Recorder {
 
     /// Waits for the client's end; all its latencies.
     pub fn finish(mut self) -> Result<Latencies, Failure> {
-        let ended = self.reader.take().map_or(Ok(()), |reader| reader.join().unwrap_or_else(|_| Err(io::ErrorKind::Other.into())));
+        let ended = self.reader.take().map_or(Ok(()), |reader| {
+            reader
+                .join()
+                .unwrap_or_else(|_| Err(io::ErrorKind::Other.into()))
+        });
         ended.map_err(failed("cannot record acknowledgements"))?;
         self.window();
         Ok(self.total)
@@ -139,9 +148,15 @@ fn note(line: &str, now: Instant, known: &mut Known) {
         },
         ["A", worker, _, nanoseconds] => {
             if let (Some(kind), Ok(nanoseconds)) = (known.kinds.get(worker), nanoseconds.parse()) {
-                known.window.entry(kind.clone()).or_default().add(nanoseconds);
+                known
+                    .window
+                    .entry(kind.clone())
+                    .or_default()
+                    .add(nanoseconds);
             }
-            known.served.acknowledged(now, known.hosts.get(worker).map_or("", String::as_str));
+            known
+                .served
+                .acknowledged(now, known.hosts.get(worker).map_or("", String::as_str));
         }
         _ => {}
     }
@@ -150,9 +165,19 @@ fn note(line: &str, now: Instant, known: &mut Known) {
 /// The lines of connections that are over: what they say does not change any more.
 pub fn over(record: &str) -> String {
     let whole = record.rfind('\n').map_or("", |end| &record[..=end]);
-    let worker = |line: &'_ str| line.split(' ').nth(1).map(|word| word.trim_end().to_owned());
-    let ended: std::collections::BTreeSet<_> = whole.lines().filter(|line| line.starts_with("X ")).filter_map(worker).collect();
-    let kept = whole.lines().filter(|line| worker(line).is_some_and(|id| ended.contains(&id)));
+    let worker = |line: &'_ str| {
+        line.split(' ')
+            .nth(1)
+            .map(|word| word.trim_end().to_owned())
+    };
+    let ended: std::collections::BTreeSet<_> = whole
+        .lines()
+        .filter(|line| line.starts_with("X "))
+        .filter_map(worker)
+        .collect();
+    let kept = whole
+        .lines()
+        .filter(|line| worker(line).is_some_and(|id| ended.contains(&id)));
     kept.flat_map(|line| [line, "\n"]).collect()
 }
 
@@ -169,7 +194,10 @@ pub struct Histogram {
 
 impl Default for Histogram {
     fn default() -> Self {
-        Histogram { counts: vec![0; BUCKETS], total: 0 }
+        Histogram {
+            counts: vec![0; BUCKETS],
+            total: 0,
+        }
     }
 }
 
@@ -180,7 +208,10 @@ impl Histogram {
     }
 
     pub fn merge(&mut self, other: &Histogram) {
-        self.counts.iter_mut().zip(&other.counts).for_each(|(count, more)| *count += more);
+        self.counts
+            .iter_mut()
+            .zip(&other.counts)
+            .for_each(|(count, more)| *count += more);
         self.total += other.total;
     }
 
@@ -225,7 +256,10 @@ mod tests {
     #[test]
     fn only_what_is_over_is_compared() {
         let record = "H 0 node1\nS 0 0 slot 0 1 x\nH 1 node1\nA 0 0 5\nS 1 0 slot 0 1 y\nS 0 1 slot 0 1 z\nX 0\nA 1 0 7\nX 1";
-        assert_eq!(over(record), "H 0 node1\nS 0 0 slot 0 1 x\nA 0 0 5\nS 0 1 slot 0 1 z\nX 0\n");
+        assert_eq!(
+            over(record),
+            "H 0 node1\nS 0 0 slot 0 1 x\nA 0 0 5\nS 0 1 slot 0 1 z\nX 0\n"
+        );
     }
 
     #[test]
@@ -245,13 +279,21 @@ mod tests {
             note(line, at(ms), &mut known);
         }
         let served = &known.served;
-        assert_eq!((served.by.as_str(), served.turns, served.gap, served.since), ("node2", 2, Duration::from_millis(900), 4));
-        assert_eq!((known.window["slot"].total(), known.window["append"].total()), (2, 2));
+        assert_eq!(
+            (served.by.as_str(), served.turns, served.gap, served.since),
+            ("node2", 2, Duration::from_millis(900), 4)
+        );
+        assert_eq!(
+            (known.window["slot"].total(), known.window["append"].total()),
+            (2, 2)
+        );
     }
 
     #[test]
     fn buckets_keep_three_percent() {
-        for value in (0..63).flat_map(|bit| [1_u64 << bit, (1 << bit) + (1 << bit) / 3, (2 << bit) - 1]) {
+        for value in
+            (0..63).flat_map(|bit| [1_u64 << bit, (1 << bit) + (1 << bit) / 3, (2 << bit) - 1])
+        {
             let low = lower_end(bucket(value));
             assert!(low <= value && value - low <= value / 32, "{value} {low}");
         }

@@ -46,7 +46,11 @@ impl App {
 
     /// What is acknowledged.
     pub fn unit(self) -> &'static str {
-        if self == App::Ledger { "operations" } else { "transactions" }
+        if self == App::Ledger {
+            "operations"
+        } else {
+            "transactions"
+        }
     }
 
     /// Its programs are on this machine.
@@ -68,7 +72,11 @@ impl App {
     /// The module's folder.
     pub fn files(self, places: &Places) -> Result<Vec<Rendered>, Failure> {
         match self {
-            App::Ledger => Ok(vec![Rendered { path: "module.toml".into(), bytes: ledger_module(places).into_bytes(), executable: false }]),
+            App::Ledger => Ok(vec![Rendered {
+                path: "module.toml".into(),
+                bytes: ledger_module(places).into_bytes(),
+                executable: false,
+            }]),
             App::Sql(product) => render(product, places),
         }
     }
@@ -79,12 +87,21 @@ impl App {
         match self {
             App::Ledger => {
                 let mut command = stage.part(&stage.outside, "client");
-                command.args([&format!("{}:{LEDGER_PORT}", hosts::VIRTUAL), "--workers", &workers]);
+                command.args([
+                    &format!("{}:{LEDGER_PORT}", hosts::VIRTUAL),
+                    "--workers",
+                    &workers,
+                ]);
                 command
             }
             App::Sql(product) => {
                 let mut command = stage.part(&stage.outside, "sql-client");
-                command.args([product.word(), &format!("{}:{}", hosts::VIRTUAL, product.port()), "--workers", &workers]);
+                command.args([
+                    product.word(),
+                    &format!("{}:{}", hosts::VIRTUAL, product.port()),
+                    "--workers",
+                    &workers,
+                ]);
                 command
             }
         }
@@ -99,7 +116,10 @@ impl App {
         match self {
             App::Ledger => {
                 let mut command = stage.part(&stage.nodes[at].host, "check");
-                command.arg(stage.places.data.join("ledger")).arg("--acknowledged").arg(&over);
+                command
+                    .arg(stage.places.data.join("ledger"))
+                    .arg("--acknowledged")
+                    .arg(&over);
                 answer(&mut command, "cannot read the replica")
             }
             App::Sql(product) => {
@@ -129,14 +149,22 @@ fn ledger_module(places: &Places) -> String {
 
 /// The template of `modules/`, as `understudy module create` fills it.
 fn render(product: Product, places: &Places) -> Result<Vec<Rendered>, Failure> {
-    let cannot = |why: String| Failure::new(FailureKind::Failed, "cannot make the module", why, "report this");
+    let cannot = |why: String| {
+        Failure::new(
+            FailureKind::Failed,
+            "cannot make the module",
+            why,
+            "report this",
+        )
+    };
     let template = templates::find(product.word()).map_err(|why| cannot(why.to_string()))?;
     let mut values: Values = product.values(places);
     values.insert("address".into(), format!("{}/24", hosts::VIRTUAL));
     let mut files = templates::render(template, &values).map_err(|why| cannot(why.to_string()))?;
     for file in files.iter_mut().filter(|file| file.path == "module.toml") {
         // The machine's own log directory is shared by all hosts of the demo.
-        file.bytes.extend_from_slice(b"APP_LOG = \"/run/understudy-apps/server.log\"\n");
+        file.bytes
+            .extend_from_slice(b"APP_LOG = \"/run/understudy-apps/server.log\"\n");
     }
     Ok(files)
 }
@@ -159,14 +187,31 @@ impl Work {
         let cannot = failed("cannot start the application's clients");
         let log = File::create(stage.path("clients.log")).map_err(cannot)?;
         let mut command = app.client(stage);
-        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log).spawn().map_err(cannot)?;
-        let out = process.stdout.take().ok_or_else(|| cannot(io::ErrorKind::BrokenPipe.into()))?;
+        let mut process = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(log)
+            .spawn()
+            .map_err(cannot)?;
+        let out = process
+            .stdout
+            .take()
+            .ok_or_else(|| cannot(io::ErrorKind::BrokenPipe.into()))?;
         let input = process.stdin.take();
-        Ok(Work { process, input, recorder: Recorder::start(out, &stage.path("record"))? })
+        Ok(Work {
+            process,
+            input,
+            recorder: Recorder::start(out, &stage.path("record"))?,
+        })
     }
 
     /// Waits until `wanted` holds of who serves.
-    pub fn until(&mut self, what: &str, stage: &Stage, wanted: impl Fn(&Served) -> bool) -> Result<Served, Failure> {
+    pub fn until(
+        &mut self,
+        what: &str,
+        stage: &Stage,
+        wanted: impl Fn(&Served) -> bool,
+    ) -> Result<Served, Failure> {
         let until = Instant::now() + PATIENCE;
         loop {
             stage.interrupt.check()?;
@@ -177,7 +222,11 @@ impl Work {
             let ended = self.process.try_wait().is_ok_and(|ended| ended.is_some());
             if ended || Instant::now() > until {
                 let state = |at: usize| stage.nodes[at].status().here.reason;
-                let why = if ended { last_words(&stage.path("clients.log")) } else { format!("node1: {}; node2: {}", state(0), state(1)) };
+                let why = if ended {
+                    last_words(&stage.path("clients.log"))
+                } else {
+                    format!("node1: {}; node2: {}", state(0), state(1))
+                };
                 let cure = "run it again with --keep, and look at the logs that it names";
                 return Err(Failure::new(FailureKind::TimedOut, what, why, cure));
             }

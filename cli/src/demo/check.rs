@@ -37,7 +37,10 @@ pub struct Findings {
 
 impl Findings {
     pub fn good(&self) -> bool {
-        self.lost == 0 && self.found == self.acknowledged && self.problems.is_empty() && self.tree_equal()
+        self.lost == 0
+            && self.found == self.acknowledged
+            && self.problems.is_empty()
+            && self.tree_equal()
     }
 
     pub fn tree_equal(&self) -> bool {
@@ -72,11 +75,20 @@ struct Worker {
 pub fn ledger(dir: &Path, acknowledged: &Path, findings: &mut Findings) -> io::Result<()> {
     for (id, worker) in &said(BufReader::new(File::open(acknowledged)?))? {
         for ((file, place), operations) in &worker.places {
-            compare(&dir.join(file), *place, operations, worker.pending.as_ref(), findings);
+            compare(
+                &dir.join(file),
+                *place,
+                operations,
+                worker.pending.as_ref(),
+                findings,
+            );
         }
         if let Some(pending) = &worker.pending {
             let fate = fate(&dir.join(file_of(*id, pending)), pending);
-            findings.in_flight.push(format!("worker {id}, operation {} ({}): {fate}", pending.n, pending.kind));
+            findings.in_flight.push(format!(
+                "worker {id}, operation {} ({}): {fate}",
+                pending.n, pending.kind
+            ));
         }
     }
     Ok(())
@@ -92,12 +104,23 @@ pub fn rows(record: &str, there: &BTreeSet<(u32, u64)>, findings: &mut Findings)
                 findings.present += 1;
             } else {
                 findings.lost += 1;
-                findings.problem(|| format!("transaction {} of worker {id} was acknowledged and is not in the table", done.n));
+                findings.problem(|| {
+                    format!(
+                        "transaction {} of worker {id} was acknowledged and is not in the table",
+                        done.n
+                    )
+                });
             }
         }
         if let Some(pending) = &worker.pending {
-            let fate = if there.contains(&(*id, pending.n)) { "is there" } else { "is not there" };
-            findings.in_flight.push(format!("worker {id}, transaction {}: {fate}", pending.n));
+            let fate = if there.contains(&(*id, pending.n)) {
+                "is there"
+            } else {
+                "is not there"
+            };
+            findings
+                .in_flight
+                .push(format!("worker {id}, transaction {}: {fate}", pending.n));
         }
     }
     Ok(())
@@ -108,17 +131,33 @@ fn said(lines: impl BufRead) -> io::Result<BTreeMap<u32, Worker>> {
     let mut workers: BTreeMap<u32, Worker> = BTreeMap::new();
     for line in lines.lines() {
         let line = line?;
-        let wrong = || io::Error::new(io::ErrorKind::InvalidData, format!("the record of acknowledgements holds `{line}`"));
+        let wrong = || {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("the record of acknowledgements holds `{line}`"),
+            )
+        };
         let words: Vec<&str> = line.split(' ').collect();
-        let id: u32 = words.get(1).and_then(|word| word.parse().ok()).ok_or_else(wrong)?;
+        let id: u32 = words
+            .get(1)
+            .and_then(|word| word.parse().ok())
+            .ok_or_else(wrong)?;
         let worker = workers.entry(id).or_default();
         match words[..] {
             ["S", _, n, kind, place, length, digest] if worker.pending.is_none() => {
                 worker.pending = Some(parse(n, kind, place, length, digest).ok_or_else(wrong)?);
             }
             ["A", _, n, _] => {
-                let done = worker.pending.take().filter(|done| n.parse() == Ok(done.n)).ok_or_else(wrong)?;
-                worker.places.entry((file_of(id, &done), done.place)).or_default().push(done);
+                let done = worker
+                    .pending
+                    .take()
+                    .filter(|done| n.parse() == Ok(done.n))
+                    .ok_or_else(wrong)?;
+                worker
+                    .places
+                    .entry((file_of(id, &done), done.place))
+                    .or_default()
+                    .push(done);
             }
             // Who serves it, and that its connection is over: of no meaning here.
             ["H", ..] | ["X", _] => {}
@@ -137,7 +176,13 @@ fn parse(n: &str, kind: &str, place: &str, length: &str, digest: &str) -> Option
         *byte = u8::from_str_radix(&digest[2 * i..2 * i + 2], 16).ok()?;
     }
     let (n, place, length) = (n.parse().ok()?, place.parse().ok()?, length.parse().ok()?);
-    Some(Operation { n, kind: kind.into(), place, length, digest: bytes })
+    Some(Operation {
+        n,
+        kind: kind.into(),
+        place,
+        length,
+        digest: bytes,
+    })
 }
 
 /// Publications are files of their own: their place is in the name.
@@ -150,8 +195,16 @@ fn file_of(worker: u32, operation: &Operation) -> String {
 }
 
 /// `operations`: all acknowledged ones of one place, the last of which must be there.
-fn compare(path: &Path, place: u64, operations: &[Operation], pending: Option<&Operation>, findings: &mut Findings) {
-    let Some(last) = operations.last() else { return };
+fn compare(
+    path: &Path,
+    place: u64,
+    operations: &[Operation],
+    pending: Option<&Operation>,
+    findings: &mut Findings,
+) {
+    let Some(last) = operations.last() else {
+        return;
+    };
     findings.acknowledged += operations.len() as u64;
     if holds(path, last) {
         findings.found += operations.len() as u64;
@@ -165,10 +218,20 @@ fn compare(path: &Path, place: u64, operations: &[Operation], pending: Option<&O
         return;
     }
     // An older one in its place: that one and those before it are accounted for.
-    let older = operations.iter().rposition(|operation| holds(path, operation)).map_or(0, |at| at + 1);
+    let older = operations
+        .iter()
+        .rposition(|operation| holds(path, operation))
+        .map_or(0, |at| at + 1);
     findings.found += older as u64;
     findings.lost += (operations.len() - older) as u64;
-    findings.problem(|| format!("operation {} ({}) was acknowledged and is not in {} at {place}", last.n, last.kind, path.display()));
+    findings.problem(|| {
+        format!(
+            "operation {} ({}) was acknowledged and is not in {} at {place}",
+            last.n,
+            last.kind,
+            path.display()
+        )
+    });
 }
 
 fn same_file(a: &Operation, b: &Operation) -> bool {
@@ -178,10 +241,20 @@ fn same_file(a: &Operation, b: &Operation) -> bool {
 
 /// Whether exactly this operation's record is there.
 fn holds(path: &Path, operation: &Operation) -> bool {
-    let Some(bytes) = read(path, operation) else { return false };
-    let Some((content, digest)) = bytes.split_last_chunk::<16>() else { return false };
-    let number = content.get(16..24).and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
-    let length = content.get(24..28).and_then(|bytes| bytes.try_into().ok()).map(u32::from_le_bytes);
+    let Some(bytes) = read(path, operation) else {
+        return false;
+    };
+    let Some((content, digest)) = bytes.split_last_chunk::<16>() else {
+        return false;
+    };
+    let number = content
+        .get(16..24)
+        .and_then(|bytes| bytes.try_into().ok())
+        .map(u64::from_le_bytes);
+    let length = content
+        .get(24..28)
+        .and_then(|bytes| bytes.try_into().ok())
+        .map(u32::from_le_bytes);
     content.starts_with(b"USLEDGR1")
         && number == Some(operation.n)
         && length == u32::try_from(operation.length).ok()
@@ -191,17 +264,24 @@ fn holds(path: &Path, operation: &Operation) -> bool {
 
 fn read(path: &Path, operation: &Operation) -> Option<Vec<u8>> {
     if operation.kind == "publish" {
-        return fs::read(path).ok().filter(|bytes| bytes.len() == operation.length);
+        return fs::read(path)
+            .ok()
+            .filter(|bytes| bytes.len() == operation.length);
     }
     let mut bytes = vec![0; operation.length];
-    File::open(path).ok()?.read_exact_at(&mut bytes, operation.place).ok()?;
+    File::open(path)
+        .ok()?
+        .read_exact_at(&mut bytes, operation.place)
+        .ok()?;
     Some(bytes)
 }
 
 fn fate(path: &Path, pending: &Operation) -> &'static str {
     match pending.kind.as_str() {
         _ if holds(path, pending) => "is there, whole",
-        "append" if fs::metadata(path).is_ok_and(|file| file.len() > pending.place) => "is there in part",
+        "append" if fs::metadata(path).is_ok_and(|file| file.len() > pending.place) => {
+            "is there in part"
+        }
         _ => "is not there, or only in part",
     }
 }
@@ -209,11 +289,15 @@ fn fate(path: &Path, pending: &Operation) -> &'static str {
 /// `manifest`: a line `DIGEST PATH` for each file; nothing else may be beneath `root`.
 pub fn compare_tree(root: &Path, manifest: &Path, findings: &mut Findings) -> io::Result<()> {
     let manifest = fs::read_to_string(manifest)?;
-    let wanted: Vec<(&str, &str)> = manifest.lines().filter_map(|line| line.split_once(' ')).collect();
+    let wanted: Vec<(&str, &str)> = manifest
+        .lines()
+        .filter_map(|line| line.split_once(' '))
+        .collect();
     findings.files = wanted.len() as u64;
     let compared = on_all_cores(wanted.len(), |at| {
         let (digest, path) = wanted[at];
-        let equal = fs::read(root.join(path)).is_ok_and(|content| blake3::hash(&content).to_hex().as_str() == digest);
+        let equal = fs::read(root.join(path))
+            .is_ok_and(|content| blake3::hash(&content).to_hex().as_str() == digest);
         Ok((!equal).then_some(path))
     });
     let differing: Vec<&str> = compared?.into_iter().flatten().collect();
@@ -225,13 +309,21 @@ pub fn compare_tree(root: &Path, manifest: &Path, findings: &mut Findings) -> io
     unknown(root, root, &known, findings)
 }
 
-fn unknown(root: &Path, dir: &Path, known: &HashSet<&Path>, findings: &mut Findings) -> io::Result<()> {
+fn unknown(
+    root: &Path,
+    dir: &Path,
+    known: &HashSet<&Path>,
+    findings: &mut Findings,
+) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let path = entry.path();
         if entry.file_type()?.is_dir() {
             unknown(root, &path, known, findings)?;
-        } else if !path.strip_prefix(root).is_ok_and(|path| known.contains(path)) {
+        } else if !path
+            .strip_prefix(root)
+            .is_ok_and(|path| known.contains(path))
+        {
             findings.files_unknown += 1;
             findings.problem(|| format!("{} was never written", path.display()));
         }
@@ -254,9 +346,17 @@ mod tests {
     impl Ran {
         /// Two workers, `each` operations each.
         fn new(each: u64) -> Ran {
-            let ran = Ran { tmp: tempfile::tempdir().expect("a directory") };
+            let ran = Ran {
+                tmp: tempfile::tempdir().expect("a directory"),
+            };
             let record = fs::File::create(ran.path("record")).expect("made");
-            ledger::run(&ran.path("ledger"), 2, ledger::Until::Operations(each), record).expect("it runs");
+            ledger::run(
+                &ran.path("ledger"),
+                2,
+                ledger::Until::Operations(each),
+                record,
+            )
+            .expect("it runs");
             ran
         }
 
@@ -266,7 +366,8 @@ mod tests {
 
         fn check(&self) -> Findings {
             let mut findings = Findings::default();
-            check::ledger(&self.path("ledger"), &self.path("record"), &mut findings).expect("readable");
+            check::ledger(&self.path("ledger"), &self.path("record"), &mut findings)
+                .expect("readable");
             findings
         }
 
@@ -274,13 +375,19 @@ mod tests {
         fn forget_last_acknowledgement(&self) {
             let record = fs::read_to_string(self.path("record")).expect("a record");
             let mut lines: Vec<&str> = record.lines().collect();
-            let last = lines.iter().rposition(|line| line.starts_with("A 0 ")).expect("an acknowledgement");
+            let last = lines
+                .iter()
+                .rposition(|line| line.starts_with("A 0 "))
+                .expect("an acknowledgement");
             lines.remove(last);
             fs::write(self.path("record"), lines.join("\n") + "\n").expect("written");
         }
 
         fn overwrite(&self, file: &str, place: u64, bytes: &[u8]) {
-            let file = OpenOptions::new().write(true).open(self.path("ledger").join(file)).expect("there");
+            let file = OpenOptions::new()
+                .write(true)
+                .open(self.path("ledger").join(file))
+                .expect("there");
             file.write_all_at(bytes, place).expect("written");
         }
     }
@@ -288,7 +395,10 @@ mod tests {
     #[test]
     fn nothing_lost() {
         let findings = Ran::new(2000).check();
-        assert_eq!((findings.acknowledged, findings.found, findings.lost), (4000, 4000, 0));
+        assert_eq!(
+            (findings.acknowledged, findings.found, findings.lost),
+            (4000, 4000, 0)
+        );
         assert!(findings.good() && findings.present > 1000, "{findings:?}");
         assert!(findings.in_flight.is_empty());
     }
@@ -298,10 +408,21 @@ mod tests {
         let ran = Ran::new(500);
         let log = ran.path("ledger/log-1");
         let length = fs::metadata(&log).expect("there").len();
-        OpenOptions::new().write(true).open(log).expect("there").set_len(length - 1).expect("cut");
+        OpenOptions::new()
+            .write(true)
+            .open(log)
+            .expect("there")
+            .set_len(length - 1)
+            .expect("cut");
         let findings = ran.check();
-        assert_eq!((findings.lost, findings.found + 1), (1, findings.acknowledged));
-        assert!(!findings.good() && findings.problems.len() == 1, "{findings:?}");
+        assert_eq!(
+            (findings.lost, findings.found + 1),
+            (1, findings.acknowledged)
+        );
+        assert!(
+            !findings.good() && findings.problems.len() == 1,
+            "{findings:?}"
+        );
     }
 
     #[test]
@@ -344,12 +465,24 @@ mod tests {
         let ran = Ran::new(7);
         ran.forget_last_acknowledgement();
         let findings = ran.check();
-        assert!(findings.good() && findings.acknowledged == 13, "{findings:?}");
-        assert!(findings.in_flight[0].ends_with("is there, whole"), "{findings:?}");
-        let log = OpenOptions::new().write(true).open(ran.path("ledger/log-0")).expect("there");
+        assert!(
+            findings.good() && findings.acknowledged == 13,
+            "{findings:?}"
+        );
+        assert!(
+            findings.in_flight[0].ends_with("is there, whole"),
+            "{findings:?}"
+        );
+        let log = OpenOptions::new()
+            .write(true)
+            .open(ran.path("ledger/log-0"))
+            .expect("there");
         log.set_len(10).expect("cut");
         let findings = ran.check();
-        assert!(findings.good() && findings.in_flight[0].ends_with("in part"), "{findings:?}");
+        assert!(
+            findings.good() && findings.in_flight[0].ends_with("in part"),
+            "{findings:?}"
+        );
     }
 
     #[test]
@@ -367,7 +500,14 @@ mod tests {
     fn a_record_that_makes_no_sense_is_refused() {
         let ran = Ran::new(3);
         fs::write(ran.path("record"), "A 0 5 1\n").expect("written");
-        assert!(check::ledger(&ran.path("ledger"), &ran.path("record"), &mut Findings::default()).is_err());
+        assert!(
+            check::ledger(
+                &ran.path("ledger"),
+                &ran.path("record"),
+                &mut Findings::default()
+            )
+            .is_err()
+        );
     }
 
     #[test]
@@ -384,8 +524,14 @@ mod tests {
         fs::write(root.join("000/03/file-0000300"), "other").expect("written");
         fs::write(root.join("000/extra"), "more").expect("written");
         let findings = compare();
-        assert_eq!((findings.files, findings.files_equal, findings.files_unknown), (1234, 1233, 1));
-        assert!(!findings.good() && findings.problems.len() == 2, "{findings:?}");
+        assert_eq!(
+            (findings.files, findings.files_equal, findings.files_unknown),
+            (1234, 1233, 1)
+        );
+        assert!(
+            !findings.good() && findings.problems.len() == 2,
+            "{findings:?}"
+        );
     }
 
     #[test]
@@ -396,11 +542,15 @@ mod tests {
         );
         let compare = |there: &[(u32, u64)]| {
             let mut findings = Findings::default();
-            check::rows(&record, &there.iter().copied().collect(), &mut findings).expect("a record");
+            check::rows(&record, &there.iter().copied().collect(), &mut findings)
+                .expect("a record");
             findings
         };
         let all = compare(&[(0, 0), (0, 1), (0, 2)]);
-        assert!(all.good() && all.acknowledged == 2 && all.in_flight[0].ends_with("is there"), "{all:?}");
+        assert!(
+            all.good() && all.acknowledged == 2 && all.in_flight[0].ends_with("is there"),
+            "{all:?}"
+        );
         let lost = compare(&[(0, 1), (1, 0)]);
         assert_eq!((lost.acknowledged, lost.found, lost.lost), (2, 1, 1));
         assert!(!lost.good());

@@ -21,11 +21,26 @@ use testbed::host::Host;
 /// What the demo needs from the machine, checked before anything is made.
 pub fn prerequisites() -> Result<(), Failure> {
     if !rustix::process::geteuid().is_root() {
-        return Err(missing("it makes network and mount namespaces", "run it as root"));
+        return Err(missing(
+            "it makes network and mount namespaces",
+            "run it as root",
+        ));
     }
-    for (program, package) in [("ip", "iproute2"), ("unshare", "util-linux"), ("nsenter", "util-linux")] {
-        if Command::new(program).arg("-V").stdin(Stdio::null()).output().is_err() {
-            return Err(missing(&format!("`{program}` is not there"), &format!("install it: apt install {package}")));
+    for (program, package) in [
+        ("ip", "iproute2"),
+        ("unshare", "util-linux"),
+        ("nsenter", "util-linux"),
+    ] {
+        if Command::new(program)
+            .arg("-V")
+            .stdin(Stdio::null())
+            .output()
+            .is_err()
+        {
+            return Err(missing(
+                &format!("`{program}` is not there"),
+                &format!("install it: apt install {package}"),
+            ));
         }
     }
     if !Path::new("/dev/fuse").exists() {
@@ -41,9 +56,21 @@ pub fn missing(why: &str, cure: &str) -> Failure {
 
 /// With `keep`, the host can outlive this process.
 pub fn start(name: &str, exe: &Path, keep: bool) -> Result<Host, Failure> {
-    let words = ["demo-part", "host", name].into_iter().chain(keep.then_some("--keep"));
-    Host::start(|first| first.arg(exe).args(words).stderr(Stdio::null()).process_group(0)).map_err(|why| match why.kind() {
-        ErrorKind::PermissionDenied => missing("namespaces are refused", "run it as root, outside of restricted containers"),
+    let words = ["demo-part", "host", name]
+        .into_iter()
+        .chain(keep.then_some("--keep"));
+    Host::start(|first| {
+        first
+            .arg(exe)
+            .args(words)
+            .stderr(Stdio::null())
+            .process_group(0)
+    })
+    .map_err(|why| match why.kind() {
+        ErrorKind::PermissionDenied => missing(
+            "namespaces are refused",
+            "run it as root, outside of restricted containers",
+        ),
         _ => failed("cannot make a host")(why),
     })
 }
@@ -51,8 +78,12 @@ pub fn start(name: &str, exe: &Path, keep: bool) -> Result<Host, Failure> {
 /// Runs until the demo's end of its input is closed; with `keep` for ever.
 pub fn first_process(name: &str, keep: bool) -> Outcome {
     // Empty after each boot, and nobody else's.
-    let run = testbed::run(Command::new("mount").args(["-t", "tmpfs", "run", "/run"]), "");
-    run.and_then(|_| testbed::host::first_process(name, keep)).map_err(failed("cannot set up a host"))
+    let run = testbed::run(
+        Command::new("mount").args(["-t", "tmpfs", "run", "/run"]),
+        "",
+    );
+    run.and_then(|_| testbed::host::first_process(name, keep))
+        .map_err(failed("cannot set up a host"))
 }
 
 /// A command in a process group of its own: a terminal's interrupt reaches the demo alone, which then ends everything in order.
@@ -95,9 +126,16 @@ pub fn plug(outside: &Host, host: &Host, node: usize) -> Result<(), Failure> {
     let (mut cables, mut ports, mut own) = (String::new(), String::new(), String::new());
     for network in 0..NETWORKS {
         let port = port(network, node);
-        cables += &format!("link add {port} netns {} type veth peer name eth{network} netns {}\n", outside.pid(), host.pid());
+        cables += &format!(
+            "link add {port} netns {} type veth peer name eth{network} netns {}\n",
+            outside.pid(),
+            host.pid()
+        );
         ports += &format!("link set {port} master br{network} up\n");
-        own += &format!("address add {}/24 dev eth{network}\nlink set eth{network} up\n", address(network, node));
+        own += &format!(
+            "address add {}/24 dev eth{network}\nlink set eth{network} up\n",
+            address(network, node)
+        );
     }
     batch(Command::new("ip"), &cables)?;
     batch(inside(outside, "ip"), &ports)?;
@@ -114,8 +152,14 @@ pub enum Cables {
 /// Pulls them at the switches, or plugs them in again.
 pub fn set(outside: &Host, node: usize, cables: Cables, up: bool) -> Result<(), Failure> {
     let to = if up { "up" } else { "down" };
-    let count = if matches!(cables, Cables::All) { NETWORKS } else { SERVICE };
-    let lines: String = (0..count).map(|network| format!("link set {} {to}\n", port(network, node))).collect();
+    let count = if matches!(cables, Cables::All) {
+        NETWORKS
+    } else {
+        SERVICE
+    };
+    let lines: String = (0..count)
+        .map(|network| format!("link set {} {to}\n", port(network, node)))
+        .collect();
     batch(inside(outside, "ip"), &lines)
 }
 
@@ -128,13 +172,19 @@ pub fn unplug(outside: &Host, node: usize) {
 }
 
 fn batch(mut command: Command, lines: &str) -> Result<(), Failure> {
-    let output = testbed::output(command.args(["-batch", "-"]), lines).map_err(failed("cannot run `ip`"))?;
+    let output =
+        testbed::output(command.args(["-batch", "-"]), lines).map_err(failed("cannot run `ip`"))?;
     if output.status.success() {
         return Ok(());
     }
     let why = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     let cure = "check that the kernel has veth and bridge (modprobe veth bridge)";
-    Err(Failure::new(FailureKind::Failed, "cannot connect the hosts", why, cure))
+    Err(Failure::new(
+        FailureKind::Failed,
+        "cannot connect the hosts",
+        why,
+        cure,
+    ))
 }
 
 /// Room for the ledger, a journal, and whatever an engine keeps.
@@ -172,7 +222,10 @@ pub fn again(host: &Host, image: &Path, instead: &Path, point: &Path) -> bool {
 
 fn attach(host: &Host, image: &Path, point: &Path, files: u32) -> bool {
     let size = BASE + u64::from(files) * PER_FILE;
-    let made = File::create(image).and_then(|file| file.set_len(size)).is_ok() && format(image, files);
+    let made = File::create(image)
+        .and_then(|file| file.set_len(size))
+        .is_ok()
+        && format(image, files);
     let mounted = made && mount(host, image, point);
     if !mounted {
         let _ = fs::remove_file(image);
@@ -182,10 +235,18 @@ fn attach(host: &Host, image: &Path, point: &Path, files: u32) -> bool {
 
 fn mount(host: &Host, image: &Path, point: &Path) -> bool {
     // Direct: otherwise each fsync inside flushes whatever is dirty in the whole image.
-    let Some(device) = answer(inside(host, "losetup").args(["--direct-io=on", "--find", "--show"]).arg(image)) else {
+    let Some(device) = answer(
+        inside(host, "losetup")
+            .args(["--direct-io=on", "--find", "--show"])
+            .arg(image),
+    ) else {
         return false;
     };
-    let mounted = succeeds(inside(host, "mount").args(["-t", "ext4", &device]).arg(point));
+    let mounted = succeeds(
+        inside(host, "mount")
+            .args(["-t", "ext4", &device])
+            .arg(point),
+    );
     // Takes effect when the host's mounts are gone.
     succeeds(inside(host, "losetup").args(["--detach", &device]));
     mounted
@@ -197,8 +258,21 @@ fn answer(command: &mut Command) -> Option<String> {
 
 fn format(image: &Path, files: u32) -> bool {
     let inodes = (u64::from(files) * 5 / 4 + 50_000).to_string();
-    let options = ["-q", "-F", "-m", "0", "-N", &inodes, "-E", "lazy_itable_init=1,lazy_journal_init=1,nodiscard"];
-    succeeds(Command::new("mkfs.ext4").args(options.map(OsStr::new)).arg(image))
+    let options = [
+        "-q",
+        "-F",
+        "-m",
+        "0",
+        "-N",
+        &inodes,
+        "-E",
+        "lazy_itable_init=1,lazy_journal_init=1,nodiscard",
+    ];
+    succeeds(
+        Command::new("mkfs.ext4")
+            .args(options.map(OsStr::new))
+            .arg(image),
+    )
 }
 
 fn succeeds(command: &mut Command) -> bool {

@@ -92,7 +92,11 @@ pub struct Operation {
 
 impl Worker {
     fn open(dir: &Path, id: u32) -> io::Result<Worker> {
-        Ok(Worker { id, store: Store::open(dir, id)?, log_end: 0 })
+        Ok(Worker {
+            id,
+            store: Store::open(dir, id)?,
+            log_end: 0,
+        })
     }
 
     fn run(&mut self, until: Until, out: &Mutex<impl Write>) -> io::Result<()> {
@@ -103,7 +107,8 @@ impl Worker {
             let _ = writeln!(said, "{}", announce(self.id, n, &operation));
             say(out, &mut said)?;
             let start = Instant::now();
-            self.store.perform(operation.kind, operation.place, &operation.record)?;
+            self.store
+                .perform(operation.kind, operation.place, &operation.record)?;
             // Goes out with the next announcement: one write for both.
             let _ = writeln!(said, "A {} {n} {}", self.id, start.elapsed().as_nanos());
             n += 1;
@@ -118,19 +123,32 @@ pub fn plan(id: u32, n: u64, log_end: &mut u64) -> Operation {
         _ if n % DURABLE_EVERY == DURABLE_EVERY - 1 => ("durable", slot_of(n), SLOT),
         0..=5 => ("slot", slot_of(n), SLOT),
         6..=8 => ("append", *log_end, 100 + (n * 37 % 800) as usize),
-        _ => ("publish", n / 10 % DOCUMENTS, 1024 + (n * 101 % 12_000) as usize),
+        _ => (
+            "publish",
+            n / 10 % DOCUMENTS,
+            1024 + (n * 101 % 12_000) as usize,
+        ),
     };
     if kind == "append" {
         *log_end += length as u64;
     }
-    Operation { kind, place, record: record(id, n, length) }
+    Operation {
+        kind,
+        place,
+        record: record(id, n, length),
+    }
 }
 
 /// The line before an operation.
 pub fn announce(id: u32, n: u64, operation: &Operation) -> String {
     let record = &operation.record;
     let digest = &record[record.len() - DIGEST..];
-    let mut line = format!("S {id} {n} {} {} {} ", operation.kind, operation.place, record.len());
+    let mut line = format!(
+        "S {id} {n} {} {} {} ",
+        operation.kind,
+        operation.place,
+        record.len()
+    );
     digest.iter().for_each(|byte| {
         let _ = write!(line, "{byte:02x}");
     });
@@ -140,9 +158,20 @@ pub fn announce(id: u32, n: u64, operation: &Operation) -> String {
 impl Store {
     /// New files in `dir`.
     pub fn open(dir: &Path, id: u32) -> io::Result<Store> {
-        let slots = OpenOptions::new().create_new(true).write(true).open(dir.join(format!("slots-{id}")))?;
-        let log = OpenOptions::new().create_new(true).append(true).open(dir.join(format!("log-{id}")))?;
-        Ok(Store { id, dir: dir.into(), slots, log })
+        let slots = OpenOptions::new()
+            .create_new(true)
+            .write(true)
+            .open(dir.join(format!("slots-{id}")))?;
+        let log = OpenOptions::new()
+            .create_new(true)
+            .append(true)
+            .open(dir.join(format!("log-{id}")))?;
+        Ok(Store {
+            id,
+            dir: dir.into(),
+            slots,
+            log,
+        })
     }
 
     /// Does it; when it returns, the operating system has acknowledged it.
@@ -152,7 +181,11 @@ impl Store {
             "publish" => self.publish(place, record),
             kind => {
                 self.slots.write_all_at(record, place)?;
-                if kind == "durable" { self.slots.sync_data() } else { Ok(()) }
+                if kind == "durable" {
+                    self.slots.sync_data()
+                } else {
+                    Ok(())
+                }
             }
         }
     }
@@ -208,10 +241,19 @@ pub fn server(dir: &Path, listen: SocketAddr) -> Outcome {
     let cannot = failed("the ledger application cannot serve");
     fs::create_dir_all(dir).map_err(cannot)?;
     let host = fs::read_to_string("/proc/sys/kernel/hostname").map_err(cannot)?;
-    let greeting: Arc<str> = format!("{} {}-{:?}\n", host.trim(), std::process::id(), Instant::now()).replace(": ", ":").into();
+    let greeting: Arc<str> = format!(
+        "{} {}-{:?}\n",
+        host.trim(),
+        std::process::id(),
+        Instant::now()
+    )
+    .replace(": ", ":")
+    .into();
     let listener = bind(listen).map_err(cannot)?;
     loop {
-        let Ok((client, _)) = listener.accept() else { continue };
+        let Ok((client, _)) = listener.accept() else {
+            continue;
+        };
         let (dir, greeting) = (dir.to_owned(), greeting.clone());
         std::thread::spawn(move || {
             // A client that is gone needs no answer.
@@ -252,7 +294,14 @@ fn serve(client: TcpStream, dir: PathBuf, greeting: &str) -> io::Result<()> {
     Ok(())
 }
 
-fn perform(store: &mut Option<Store>, dir: &Path, worker: u32, kind: &str, place: u64, record: &[u8]) -> io::Result<Duration> {
+fn perform(
+    store: &mut Option<Store>,
+    dir: &Path,
+    worker: u32,
+    kind: &str,
+    place: u64,
+    record: &[u8],
+) -> io::Result<Duration> {
     let start = Instant::now();
     let store = match store {
         Some(store) => store,
@@ -264,7 +313,12 @@ fn perform(store: &mut Option<Store>, dir: &Path, worker: u32, kind: &str, place
 
 fn request(line: &str) -> Option<(u32, String, u64, usize)> {
     let mut words = line.split_whitespace();
-    let request = (words.next()?.parse().ok()?, words.next()?.to_owned(), words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+    let request = (
+        words.next()?.parse().ok()?,
+        words.next()?.to_owned(),
+        words.next()?.parse().ok()?,
+        words.next()?.parse().ok()?,
+    );
     (request.3 <= RECORD).then_some(request)
 }
 
@@ -306,7 +360,9 @@ pub fn client(to: SocketAddr, workers: u32) -> Outcome {
         }
         Ok(())
     };
-    together(workers, work).map(drop).map_err(failed("the ledger's client ended"))
+    together(workers, work)
+        .map(drop)
+        .map_err(failed("the ledger's client ended"))
 }
 
 /// A connection to whoever serves.
@@ -324,7 +380,11 @@ impl Server {
         let (mut answers, mut greeting) = (BufReader::new(stream), String::new());
         answers.read_line(&mut greeting).ok()?;
         let (host, run) = greeting.trim_end().split_once(' ')?;
-        Some(Server { host: host.to_owned(), run: run.to_owned(), answers })
+        Some(Server {
+            host: host.to_owned(),
+            run: run.to_owned(),
+            answers,
+        })
     }
 
     /// The answer; none when the connection is over. When somebody else serves meanwhile, it is `successor`.
@@ -332,9 +392,16 @@ impl Server {
         let mut answer = Vec::new();
         loop {
             match self.answers.read_until(b'\n', &mut answer) {
-                Ok(_) if answer.ends_with(b"\n") => return std::str::from_utf8(&answer).ok()?.trim().parse().ok(),
+                Ok(_) if answer.ends_with(b"\n") => {
+                    return std::str::from_utf8(&answer).ok()?.trim().parse().ok();
+                }
                 Ok(_) => return None,
-                Err(why) if matches!(why.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
+                Err(why)
+                    if matches!(
+                        why.kind(),
+                        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
+                    ) =>
+                {
                     *successor = Server::find(to).filter(|other| other.run != self.run);
                     if successor.is_some() {
                         return None;
@@ -347,13 +414,24 @@ impl Server {
 }
 
 /// One connection to its end; who serves next, if that is known.
-fn session(mut server: Server, to: SocketAddr, id: u32, told: &AtomicBool) -> io::Result<Option<Server>> {
+fn session(
+    mut server: Server,
+    to: SocketAddr,
+    id: u32,
+    told: &AtomicBool,
+) -> io::Result<Option<Server>> {
     client_say(&format!("H {id} {}\n", server.host))?;
     let (mut n, mut log_end, mut successor) = (0, 0, None);
     while !told.load(Relaxed) {
         let operation = plan(id, n, &mut log_end);
         client_say(&format!("{}\n", announce(id, n, &operation)))?;
-        let mut request = format!("{id} {} {} {}\n", operation.kind, operation.place, operation.record.len()).into_bytes();
+        let mut request = format!(
+            "{id} {} {} {}\n",
+            operation.kind,
+            operation.place,
+            operation.record.len()
+        )
+        .into_bytes();
         request.extend_from_slice(&operation.record);
         let answer = match server.answers.get_mut().write_all(&request) {
             Ok(()) => server.answer(to, &mut successor),

@@ -63,7 +63,15 @@ fn play(stage: &mut Stage, app: App, args: &DemoArgs, show: &mut Show) -> Outcom
     app.prepare(stage)?;
     stage.module(&app.files(&stage.places)?)?;
     steps::start(stage, args.files, show)?;
-    show.step("application", format!("{} with {} clients of {}", app.title(), app::WORKERS, hosts::VIRTUAL));
+    show.step(
+        "application",
+        format!(
+            "{} with {} clients of {}",
+            app.title(),
+            app::WORKERS,
+            hosts::VIRTUAL
+        ),
+    );
     if app == App::Ledger {
         steps::plain(stage, show)?;
     } else {
@@ -73,7 +81,13 @@ fn play(stage: &mut Stage, app: App, args: &DemoArgs, show: &mut Show) -> Outcom
     let mut work = Work::start(stage, app)?;
     steps::live(stage, &mut work, args.seconds, show)?;
     steps::loss(stage, &mut work, app, show)?;
-    steps::comeback(stage, &mut work, 0, (app == App::Ledger).then_some(args.files), show)?;
+    steps::comeback(
+        stage,
+        &mut work,
+        0,
+        (app == App::Ledger).then_some(args.files),
+        show,
+    )?;
     steps::swap(stage, &mut work, 0, show)?;
     steps::cut(stage, &mut work, show)?;
     steps::compare(stage, work, app, show)?;
@@ -83,11 +97,19 @@ fn play(stage: &mut Stage, app: App, args: &DemoArgs, show: &mut Show) -> Outcom
 }
 
 /// What a process inside a host answers.
-fn answer<T: serde::de::DeserializeOwned>(command: &mut Command, what: &'static str) -> Result<T, Failure> {
+fn answer<T: serde::de::DeserializeOwned>(
+    command: &mut Command,
+    what: &'static str,
+) -> Result<T, Failure> {
     let output = command.output().map_err(failed(what))?;
     serde_json::from_slice(&output.stdout).map_err(|_| {
         let why = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        Failure::new(FailureKind::Failed, what, why, "run the demo again with UNDERSTUDY_LOG=debug")
+        Failure::new(
+            FailureKind::Failed,
+            what,
+            why,
+            "run the demo again with UNDERSTUDY_LOG=debug",
+        )
     })
 }
 
@@ -113,23 +135,40 @@ pub fn part(part: &DemoPart) -> Outcome {
         DemoPart::Host { name, keep } => hosts::first_process(name, *keep),
         DemoPart::Serve { dir, listen } => ledger::server(dir, *listen),
         DemoPart::Client { to, workers } => ledger::client(*to, *workers),
-        DemoPart::SqlClient { product, to, workers } => match sql::Product::of(product) {
+        DemoPart::SqlClient {
+            product,
+            to,
+            workers,
+        } => match sql::Product::of(product) {
             Some(product) => sql::run(product, *to, *workers),
-            None => Err(failed("cannot be a client")(io::ErrorKind::InvalidInput.into())),
+            None => Err(failed("cannot be a client")(
+                io::ErrorKind::InvalidInput.into(),
+            )),
         },
-        DemoPart::Ledger { dir, seconds, workers } => {
+        DemoPart::Ledger {
+            dir,
+            seconds,
+            workers,
+        } => {
             let until = ledger::Until::Time(Instant::now() + Duration::from_secs(*seconds));
-            ledger::run(dir, *workers, until, io::stdout()).map_err(failed("the ledger application ended"))
+            ledger::run(dir, *workers, until, io::stdout())
+                .map_err(failed("the ledger application ended"))
         }
-        DemoPart::Tree { dir, files, manifest } => say(serde_json::json!(tree::build(dir, *files, manifest)?)),
+        DemoPart::Tree {
+            dir,
+            files,
+            manifest,
+        } => say(serde_json::json!(tree::build(dir, *files, manifest)?)),
         DemoPart::Check { dir, acknowledged } => {
             let mut findings = Findings::default();
-            check::ledger(dir, acknowledged, &mut findings).map_err(failed("cannot check the ledger"))?;
+            check::ledger(dir, acknowledged, &mut findings)
+                .map_err(failed("cannot check the ledger"))?;
             say(serde_json::json!(findings))
         }
         DemoPart::CheckTree { dir, manifest } => {
             let mut findings = Findings::default();
-            check::compare_tree(dir, manifest, &mut findings).map_err(failed("cannot check the tree"))?;
+            check::compare_tree(dir, manifest, &mut findings)
+                .map_err(failed("cannot check the tree"))?;
             say(serde_json::json!(findings))
         }
         DemoPart::List { dir } => {
@@ -147,7 +186,8 @@ impl Interrupt {
     fn listen() -> Result<Interrupt, Failure> {
         let flag = Arc::new(AtomicBool::new(false));
         for signal in [SIGINT, SIGTERM, SIGHUP] {
-            signal_hook::flag::register(signal, Arc::clone(&flag)).map_err(failed("cannot listen to signals"))?;
+            signal_hook::flag::register(signal, Arc::clone(&flag))
+                .map_err(failed("cannot listen to signals"))?;
         }
         Ok(Interrupt(flag))
     }
@@ -170,7 +210,10 @@ impl Interrupt {
     }
 
     fn sleep_until(&self, end: Instant) -> Outcome {
-        while let Some(left) = end.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
+        while let Some(left) = end
+            .checked_duration_since(Instant::now())
+            .filter(|left| !left.is_zero())
+        {
             self.check()?;
             std::thread::sleep(left.min(Duration::from_millis(50)));
         }
@@ -179,21 +222,40 @@ impl Interrupt {
 }
 
 /// `work` in so many threads, each with its number.
-fn together<T: Send>(threads: u32, work: impl Fn(u32) -> io::Result<T> + Sync) -> io::Result<Vec<T>> {
+fn together<T: Send>(
+    threads: u32,
+    work: impl Fn(u32) -> io::Result<T> + Sync,
+) -> io::Result<Vec<T>> {
     let work = &work;
     std::thread::scope(|scope| {
-        let running: Vec<_> = (0..threads).map(|id| scope.spawn(move || work(id))).collect();
-        running.into_iter().map(|thread| thread.join().unwrap_or_else(|_| Err(io::ErrorKind::Other.into()))).collect()
+        let running: Vec<_> = (0..threads)
+            .map(|id| scope.spawn(move || work(id)))
+            .collect();
+        running
+            .into_iter()
+            .map(|thread| {
+                thread
+                    .join()
+                    .unwrap_or_else(|_| Err(io::ErrorKind::Other.into()))
+            })
+            .collect()
     })
 }
 
 /// What `work` gives for each of `0..count`, in that order.
-fn on_all_cores<T: Send>(count: usize, work: impl Fn(usize) -> io::Result<T> + Sync) -> io::Result<Vec<T>> {
+fn on_all_cores<T: Send>(
+    count: usize,
+    work: impl Fn(usize) -> io::Result<T> + Sync,
+) -> io::Result<Vec<T>> {
     let next = AtomicUsize::new(0);
-    let shares: Vec<Vec<_>> = together(std::thread::available_parallelism().map_or(2, |n| n.get() as u32), |_| {
-        let taken = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed)).take_while(|&at| at < count);
-        taken.map(|at| Ok((at, work(at)?))).collect()
-    })?;
+    let shares: Vec<Vec<_>> = together(
+        std::thread::available_parallelism().map_or(2, |n| n.get() as u32),
+        |_| {
+            let taken = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed))
+                .take_while(|&at| at < count);
+            taken.map(|at| Ok((at, work(at)?))).collect()
+        },
+    )?;
     let mut all: Vec<_> = shares.into_iter().flatten().collect();
     all.sort_unstable_by_key(|(at, _)| *at);
     Ok(all.into_iter().map(|(_, done)| done).collect())
@@ -201,5 +263,12 @@ fn on_all_cores<T: Send>(count: usize, work: impl Fn(usize) -> io::Result<T> + S
 
 /// A failure of the machine under the demo.
 fn failed(what: &'static str) -> impl Fn(io::Error) -> Failure + Copy {
-    move |error| Failure::new(FailureKind::Failed, what, error.to_string(), "see that the machine has room and rights")
+    move |error| {
+        Failure::new(
+            FailureKind::Failed,
+            what,
+            error.to_string(),
+            "see that the machine has room and rights",
+        )
+    }
 }

@@ -9,8 +9,13 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 /// Columns of the latency table, in the order of what people care about.
-const KINDS: [(&str, &str); 5] =
-    [("slot", "write 4 KiB"), ("append", "append"), ("publish", "publish"), ("durable", "write+fdatasync"), ("transaction", "transaction")];
+const KINDS: [(&str, &str); 5] = [
+    ("slot", "write 4 KiB"),
+    ("append", "append"),
+    ("publish", "publish"),
+    ("durable", "write+fdatasync"),
+    ("transaction", "transaction"),
+];
 /// Width of a column.
 const COLUMN: usize = 17;
 
@@ -30,7 +35,13 @@ impl Show {
         summary.insert("schema".into(), output::SCHEMA.into());
         let out = std::io::stdout();
         let kinds = if app == App::Ledger { 0..4 } else { 4..5 };
-        Show { json, terminal: out.is_terminal(), bold: crate::stream::colours(&out), kinds, summary }
+        Show {
+            json,
+            terminal: out.is_terminal(),
+            bold: crate::stream::colours(&out),
+            kinds,
+            summary,
+        }
     }
 
     /// A fact for machines.
@@ -48,7 +59,11 @@ impl Show {
     /// The title of a step.
     pub fn head(&self, title: impl AsRef<str>) {
         let title = title.as_ref();
-        self.say(if self.bold { format!("\n\x1b[1m{title}\x1b[0m") } else { format!("\n{title}") });
+        self.say(if self.bold {
+            format!("\n\x1b[1m{title}\x1b[0m")
+        } else {
+            format!("\n{title}")
+        });
     }
 
     /// A step of the story: label and what happened.
@@ -73,16 +88,32 @@ impl Show {
 
     /// Heading of the latency table.
     pub fn latency_heading(&self) {
-        let kinds: String = KINDS[self.kinds.clone()].iter().map(|(_, title)| format!("{title:>COLUMN$}")).collect();
-        self.say(format!("{:<14}{:>9}{:>13}{kinds}", "µs p50 / p99", "per s", "acknowledged"));
+        let kinds: String = KINDS[self.kinds.clone()]
+            .iter()
+            .map(|(_, title)| format!("{title:>COLUMN$}"))
+            .collect();
+        self.say(format!(
+            "{:<14}{:>9}{:>13}{kinds}",
+            "µs p50 / p99", "per s", "acknowledged"
+        ));
     }
 
     /// A row of it.
     pub fn latency_row(&self, label: &str, window: &Latencies, time: Duration, acknowledged: u64) {
-        let count: u64 = window.values().map(super::acknowledged::Histogram::total).sum();
+        let count: u64 = window
+            .values()
+            .map(super::acknowledged::Histogram::total)
+            .sum();
         let rate = count as f64 / time.as_secs_f64().max(0.001);
-        let kinds: String = KINDS[self.kinds.clone()].iter().map(|(kind, _)| format!("{:>COLUMN$}", cell(window, kind))).collect();
-        self.say(format!("{label:<14}{:>9}{:>13}{kinds}", thousands(rate as u64), thousands(acknowledged)));
+        let kinds: String = KINDS[self.kinds.clone()]
+            .iter()
+            .map(|(kind, _)| format!("{:>COLUMN$}", cell(window, kind)))
+            .collect();
+        self.say(format!(
+            "{label:<14}{:>9}{:>13}{kinds}",
+            thousands(rate as u64),
+            thousands(acknowledged)
+        ));
     }
 
     /// The proof.
@@ -102,7 +133,13 @@ impl Show {
             self.step("", format!("{present} are there byte for byte, {overwritten} were overwritten by later ones"));
         }
         if !findings.in_flight.is_empty() {
-            self.step("", format!("{} were in flight when the connection was lost, and never acknowledged", findings.in_flight.len()));
+            self.step(
+                "",
+                format!(
+                    "{} were in flight when the connection was lost, and never acknowledged",
+                    findings.in_flight.len()
+                ),
+            );
         }
         for problem in &findings.problems {
             self.step("PROBLEM", output::one_line(problem));
@@ -111,7 +148,11 @@ impl Show {
 
     /// What a demo on one machine cannot show, and how to see it on two.
     pub fn limits(&self, app: App, took: Duration) {
-        self.say(format!("\nAcknowledged {} lost: 0. Shown in {:.0} s.", app.unit(), took.as_secs_f64()));
+        self.say(format!(
+            "\nAcknowledged {} lost: 0. Shown in {:.0} s.",
+            app.unit(),
+            took.as_secs_f64()
+        ));
         self.say(NOT_SHOWN);
         for (host, command) in RECIPE {
             self.say(format!("  {host:<7}{command}"));
@@ -138,7 +179,10 @@ const RECIPE: &[(&str, &str)] = &[
     ("node1", "understudy init --name demo --address 10.0.0.1"),
     ("node1", "understudy invite"),
     ("node2", "understudy join 10.0.0.1 CODE"),
-    ("node1", "understudy module create pg --from postgresql --set address=10.0.0.100/24 --set clients=10.0.0.0/24"),
+    (
+        "node1",
+        "understudy module create pg --from postgresql --set address=10.0.0.100/24 --set clients=10.0.0.0/24",
+    ),
     ("node1", "understudy config push"),
     ("node1", "understudy promote pg --accept first"),
 ];
@@ -161,7 +205,9 @@ pub fn latencies_json(latencies: &Latencies) -> Value {
 }
 
 fn cell(latencies: &Latencies, kind: &str) -> String {
-    let Some(histogram) = latencies.get(kind) else { return "-".into() };
+    let Some(histogram) = latencies.get(kind) else {
+        return "-".into();
+    };
     match (histogram.quantile(0.5), histogram.quantile(0.99)) {
         (Some(p50), Some(p99)) => format!("{} / {}", micros(p50), micros(p99)),
         _ => "-".into(),
@@ -169,7 +215,11 @@ fn cell(latencies: &Latencies, kind: &str) -> String {
 }
 
 fn micros(value: f64) -> String {
-    if value < 10.0 { format!("{value:.1}") } else { thousands(value.round() as u64) }
+    if value < 10.0 {
+        format!("{value:.1}")
+    } else {
+        thousands(value.round() as u64)
+    }
 }
 
 /// 1234567 as 1,234,567.
@@ -192,12 +242,15 @@ mod tests {
     /// Three texts had three ways, and the one here made a module that could not start.
     #[test]
     fn there_is_one_recipe() {
-        for (place, text) in
-            [("README.md", include_str!("../../../README.md")), ("operations", include_str!("../../../docs/operations.md"))]
-        {
+        for (place, text) in [
+            ("README.md", include_str!("../../../README.md")),
+            ("operations", include_str!("../../../docs/operations.md")),
+        ] {
             let mut rest = text;
             for (_, command) in RECIPE {
-                let (_, after) = rest.split_once(command).unwrap_or_else(|| panic!("{place} lacks `{command}`, or has it elsewhere"));
+                let (_, after) = rest
+                    .split_once(command)
+                    .unwrap_or_else(|| panic!("{place} lacks `{command}`, or has it elsewhere"));
                 rest = after;
             }
         }

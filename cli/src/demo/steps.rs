@@ -31,25 +31,54 @@ const COPY: Duration = Duration::from_secs(1800);
 pub fn hosts(stage: &Stage, show: &Show) {
     show.head("1  Two hosts, a witness, clients");
     for node in &stage.nodes {
-        let (first, second) = (hosts::address(0, node.number), hosts::address(1, node.number));
-        show.step(node.name(), format!("{first} and {second}: two networks between the nodes"));
+        let (first, second) = (
+            hosts::address(0, node.number),
+            hosts::address(1, node.number),
+        );
+        show.step(
+            node.name(),
+            format!("{first} and {second}: two networks between the nodes"),
+        );
     }
-    show.step("outside", format!("{}: a third network, with the witness and the clients", hosts::OUTSIDE));
+    show.step(
+        "outside",
+        format!(
+            "{}: a third network, with the witness and the clients",
+            hosts::OUTSIDE
+        ),
+    );
     if !stage.nodes.iter().all(|node| node.own_disk) {
-        show.step("", "no loop devices here: both hosts use this machine's file system");
+        show.step(
+            "",
+            "no loop devices here: both hosts use this machine's file system",
+        );
     }
 }
 
 /// Files beside the application's.
 pub fn tree(stage: &Stage, files: u32, show: &mut Show) -> Outcome {
     let start = Instant::now();
-    show.progress("tree", &format!("writing {} files", thousands(files.into())));
+    show.progress(
+        "tree",
+        &format!("writing {} files", thousands(files.into())),
+    );
     let mut command = stage.part(&stage.nodes[0].host, "tree");
-    command.arg(stage.places.data.join("tree")).args(["--files", &files.to_string()]).arg("--manifest").arg(stage.path("manifest"));
+    command
+        .arg(stage.places.data.join("tree"))
+        .args(["--files", &files.to_string()])
+        .arg("--manifest")
+        .arg(stage.path("manifest"));
     let built: Built = answer(&mut command, "cannot build the tree")?;
     let seconds = start.elapsed().as_secs_f64();
     show.settled();
-    show.step("tree", format!("{} files, {}, in {seconds:.1} s on node1", thousands(built.files), render::bytes(built.bytes)));
+    show.step(
+        "tree",
+        format!(
+            "{} files, {}, in {seconds:.1} s on node1",
+            thousands(built.files),
+            render::bytes(built.bytes)
+        ),
+    );
     show.fact("files", built.files);
     show.fact("bytes", built.bytes);
     stage.interrupt.check()
@@ -62,23 +91,49 @@ pub fn start(stage: &mut Stage, files: u32, show: &mut Show) -> Outcome {
         node.start_daemon()?;
     }
     let first = &stage.nodes[0];
-    let heard = |status: &ModuleStatus| !status.nodes.is_empty() && status.nodes.iter().all(|on| on.reachable);
-    first.reach("able to hear node2", PATIENCE, &stage.interrupt, heard, |_| {})?;
+    let heard = |status: &ModuleStatus| {
+        !status.nodes.is_empty() && status.nodes.iter().all(|on| on.reachable)
+    };
+    first.reach(
+        "able to hear node2",
+        PATIENCE,
+        &stage.interrupt,
+        heard,
+        |_| {},
+    )?;
     first.call::<Ordered>(&Request::Start(order()))?;
     promote(stage)?;
-    let serving =
-        |status: &ModuleStatus| matches!(status.here.state.as_str(), "ALONE" | "PRIM") && status.here.readiness == Readiness::Ready;
+    let serving = |status: &ModuleStatus| {
+        matches!(status.here.state.as_str(), "ALONE" | "PRIM")
+            && status.here.readiness == Readiness::Ready
+    };
     first.reach("primary", PATIENCE, &stage.interrupt, serving, |_| {})?;
     let served = begun.elapsed().as_secs_f64();
     first.reach("in sync", COPY, &stage.interrupt, in_sync, |status| {
         if let Some(resync) = &status.resync {
-            show.progress("copy", &format!("{} of {} files", thousands(resync.files_done), thousands(files.into())));
+            show.progress(
+                "copy",
+                &format!(
+                    "{} of {} files",
+                    thousands(resync.files_done),
+                    thousands(files.into())
+                ),
+            );
         }
     })?;
     let seconds = begun.elapsed().as_secs_f64();
     show.settled();
-    show.step("start", format!("node1 serves {} after {served:.1} s (the operator named it: promote --accept first)", hosts::VIRTUAL));
-    show.step("copy", format!("both nodes equal after {seconds:.1} s, encrypted: node1 PRIM, node2 SECOND"));
+    show.step(
+        "start",
+        format!(
+            "node1 serves {} after {served:.1} s (the operator named it: promote --accept first)",
+            hosts::VIRTUAL
+        ),
+    );
+    show.step(
+        "copy",
+        format!("both nodes equal after {seconds:.1} s, encrypted: node1 PRIM, node2 SECOND"),
+    );
     show.fact("serve_seconds", served);
     show.fact("copy_seconds", seconds);
     Ok(())
@@ -89,7 +144,11 @@ fn promote(stage: &Stage) -> Outcome {
     let until = Instant::now() + PATIENCE;
     loop {
         stage.interrupt.check()?;
-        let order = Order { node: Some("node1".to_owned()), accept: Some(Accept::First), ..order() };
+        let order = Order {
+            node: Some("node1".to_owned()),
+            accept: Some(Accept::First),
+            ..order()
+        };
         let promoted = stage.nodes[0].call::<Ordered>(&Request::Promote(order));
         match promoted {
             Err(why) if why.kind == FailureKind::Refused && Instant::now() < until => {
@@ -108,10 +167,22 @@ pub fn plain(stage: &Stage, show: &mut Show) -> Outcome {
     show.say("");
     show.latency_heading();
     let mut command: Command = stage.part(&stage.nodes[0].host, "ledger");
-    command.arg(stage.places.disk.join("plain")).args(["--seconds", &PLAIN.to_string(), "--workers", &WORKERS.to_string()]);
+    command.arg(stage.places.disk.join("plain")).args([
+        "--seconds",
+        &PLAIN.to_string(),
+        "--workers",
+        &WORKERS.to_string(),
+    ]);
     let cannot = failed("cannot run the ledger application");
-    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().map_err(cannot)?;
-    let out = child.stdout.take().ok_or_else(|| cannot(io::ErrorKind::BrokenPipe.into()))?;
+    let mut child = command
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()
+        .map_err(cannot)?;
+    let out = child
+        .stdout
+        .take()
+        .ok_or_else(|| cannot(io::ErrorKind::BrokenPipe.into()))?;
     let latencies = Recorder::start(out, &stage.path("plain.record"))?.finish()?;
     let _ = child.wait();
     let count = latencies.values().map(Histogram::total).sum();
@@ -122,14 +193,25 @@ pub fn plain(stage: &Stage, show: &mut Show) -> Outcome {
 
 /// Shows for so many seconds how the application does.
 pub fn live(stage: &Stage, work: &mut Work, seconds: u64, show: &mut Show) -> Outcome {
-    work.until("the application does not answer its clients", stage, |served| !served.by.is_empty())?;
+    work.until(
+        "the application does not answer its clients",
+        stage,
+        |served| !served.by.is_empty(),
+    )?;
     work.recorder.window();
     let (since, mut total) = (Instant::now(), Latencies::new());
     for second in 1..=seconds {
         let looked = Instant::now();
-        stage.interrupt.sleep_until(since + Duration::from_secs(second))?;
+        stage
+            .interrupt
+            .sleep_until(since + Duration::from_secs(second))?;
         let window = work.recorder.window();
-        show.latency_row(&format!("both  {second:>3} s"), &window, looked.elapsed(), work.recorder.count());
+        show.latency_row(
+            &format!("both  {second:>3} s"),
+            &window,
+            looked.elapsed(),
+            work.recorder.count(),
+        );
         for (kind, latencies) in &window {
             total.entry(kind.clone()).or_default().merge(latencies);
         }
@@ -148,15 +230,31 @@ pub fn swap(stage: &Stage, work: &mut Work, to: usize, show: &mut Show) -> Outco
         stage.interrupt.check()?;
         match stage.nodes[0].call::<Ordered>(&Request::Swap(order())) {
             // Both nodes have to know that they are ready.
-            Err(why) if why.kind == FailureKind::Refused && Instant::now() < until => std::thread::sleep(Duration::from_millis(50)),
+            Err(why) if why.kind == FailureKind::Refused && Instant::now() < until => {
+                std::thread::sleep(Duration::from_millis(50))
+            }
             asked => break asked.map(drop)?,
         }
     }
-    let served = work.until("the other node does not take over", stage, |served| served.by == name)?;
-    show.step("no service", format!("{} from the last answer of one to the first of the other", milliseconds(served.gap)));
+    let served = work.until("the other node does not take over", stage, |served| {
+        served.by == name
+    })?;
+    show.step(
+        "no service",
+        format!(
+            "{} from the last answer of one to the first of the other",
+            milliseconds(served.gap)
+        ),
+    );
     show.fact("swap_seconds", served.gap.as_secs_f64());
     stage.nodes[to].reach("in sync", PATIENCE, &stage.interrupt, in_sync, |_| {})?;
-    show.step("roles", format!("{name} PRIM, {} SECOND, both have everything", stage.nodes[1 - to].name()));
+    show.step(
+        "roles",
+        format!(
+            "{name} PRIM, {} SECOND, both have everything",
+            stage.nodes[1 - to].name()
+        ),
+    );
     Ok(())
 }
 
@@ -166,11 +264,21 @@ pub fn loss(stage: &mut Stage, work: &mut Work, app: App, show: &mut Show) -> Ou
     work.recorder.mark();
     hosts::set(&stage.outside, 0, Cables::All, false)?;
     stage.nodes[0].kill();
-    let served = work.until("node2 does not take over", stage, |served| served.by == "node2")?;
-    show.step("outage", format!("{} from the last answer of node1 to the first of node2", milliseconds(served.gap)));
+    let served = work.until("node2 does not take over", stage, |served| {
+        served.by == "node2"
+    })?;
+    show.step(
+        "outage",
+        format!(
+            "{} from the last answer of node1 to the first of node2",
+            milliseconds(served.gap)
+        ),
+    );
     show.fact("outage_seconds", served.gap.as_secs_f64());
     // Whoever looked in vain has found node2 by now, or is still looking: its last connection is over either way.
-    stage.interrupt.sleep(std::time::Duration::from_millis(300))?;
+    stage
+        .interrupt
+        .sleep(std::time::Duration::from_millis(300))?;
     let findings = app.findings(stage, 1)?;
     show.findings(app.unit(), &findings);
     show.fact("after_loss", serde_json::json!(findings));
@@ -181,10 +289,22 @@ pub fn loss(stage: &mut Stage, work: &mut Work, app: App, show: &mut Show) -> Ou
 const ALONE: Duration = Duration::from_secs(2);
 
 /// Boots node `back`, and waits until it has everything.
-pub fn comeback(stage: &mut Stage, work: &mut Work, back: usize, files: Option<u32>, show: &mut Show) -> Outcome {
-    show.head(format!("3  {} comes back, {} goes on working", stage.nodes[back].name(), stage.nodes[1 - back].name()));
+pub fn comeback(
+    stage: &mut Stage,
+    work: &mut Work,
+    back: usize,
+    files: Option<u32>,
+    show: &mut Show,
+) -> Outcome {
+    show.head(format!(
+        "3  {} comes back, {} goes on working",
+        stage.nodes[back].name(),
+        stage.nodes[1 - back].name()
+    ));
     stage.interrupt.sleep(ALONE)?;
-    let estimate: Estimate = stage.nodes[1 - back].engine(engine::api::Request::Estimate {}).unwrap_or_default();
+    let estimate: Estimate = stage.nodes[1 - back]
+        .engine(engine::api::Request::Estimate {})
+        .unwrap_or_default();
     work.recorder.mark();
     let begun = Instant::now();
     let Stage { nodes, outside, .. } = stage;
@@ -206,10 +326,20 @@ pub fn comeback(stage: &mut Stage, work: &mut Work, back: usize, files: Option<u
             took.as_secs_f64()
         ),
     );
-    show.step("", format!("{} objects had changed; nothing else was looked at", thousands(looked)));
+    show.step(
+        "",
+        format!(
+            "{} objects had changed; nothing else was looked at",
+            thousands(looked)
+        ),
+    );
     show.step(
         "application",
-        format!("never stopped: {} acknowledged meanwhile, longest pause {}", thousands(served.since), milliseconds(served.gap)),
+        format!(
+            "never stopped: {} acknowledged meanwhile, longest pause {}",
+            thousands(served.since),
+            milliseconds(served.gap)
+        ),
     );
     show.fact(
         "comeback",
@@ -229,7 +359,14 @@ fn scanned(everything: bool, files: Option<u32>) -> String {
 }
 
 /// What the machine says when a node may no longer serve, or gives way.
-const REFUSALS: [&str; 6] = ["fenced", "superseded", "split_lost", "held_too_long", "engine_died", "engine_ended"];
+const REFUSALS: [&str; 6] = [
+    "fenced",
+    "superseded",
+    "split_lost",
+    "held_too_long",
+    "engine_died",
+    "engine_ended",
+];
 /// How long both are awake and apart.
 const APART: Duration = Duration::from_secs(1);
 
@@ -241,23 +378,49 @@ pub fn cut(stage: &Stage, work: &mut Work, show: &mut Show) -> Outcome {
     work.recorder.mark();
     hosts::set(&stage.outside, 0, Cables::Between, false)?;
     first.host.pause();
-    let served = work.until("node2 does not take over", stage, |served| served.by == "node2")?;
-    show.step("outage", format!("{}, then node2 serves: the witness let one go on", milliseconds(served.gap)));
+    let served = work.until("node2 does not take over", stage, |served| {
+        served.by == "node2"
+    })?;
+    show.step(
+        "outage",
+        format!(
+            "{}, then node2 serves: the witness let one go on",
+            milliseconds(served.gap)
+        ),
+    );
     first.host.resume();
     let idle = |status: &ModuleStatus| !matches!(status.here.state.as_str(), "PRIM" | "ALONE" | "");
-    first.reach("aware that it may not serve", PATIENCE, &stage.interrupt, idle, |_| {})?;
+    first.reach(
+        "aware that it may not serve",
+        PATIENCE,
+        &stage.interrupt,
+        idle,
+        |_| {},
+    )?;
     stage.interrupt.sleep(APART)?;
     let words = refusal(&first.events(), known);
-    show.step("node1 wakes", format!("and says: {}", output::one_line(&words)));
+    show.step(
+        "node1 wakes",
+        format!("and says: {}", output::one_line(&words)),
+    );
     let turns = work.recorder.served().turns;
     if turns != 1 {
-        return Err(broken("two nodes acknowledged in turn", format!("{turns} changes of who acknowledged")));
+        return Err(broken(
+            "two nodes acknowledged in turn",
+            format!("{turns} changes of who acknowledged"),
+        ));
     }
-    show.step("one writer", "node1 has acknowledged nothing since node2 serves");
+    show.step(
+        "one writer",
+        "node1 has acknowledged nothing since node2 serves",
+    );
     hosts::set(&stage.outside, 0, Cables::Between, true)?;
     second.reach("in sync", PATIENCE, &stage.interrupt, in_sync, |_| {})?;
     show.step("healed", "links back: node2 PRIM, node1 SECOND, by itself");
-    show.fact("cut", json!({ "outage_seconds": served.gap.as_secs_f64(), "refusal": words, "writers": 1 }));
+    show.fact(
+        "cut",
+        json!({ "outage_seconds": served.gap.as_secs_f64(), "refusal": words, "writers": 1 }),
+    );
     Ok(())
 }
 
@@ -267,7 +430,11 @@ fn last_number(events: &[Entry]) -> u64 {
 
 /// The first refusal after event `known`, else the first change of state.
 fn refusal(events: &[Entry], known: u64) -> String {
-    let new = || events.iter().filter(|event| event.kind == Kind::State && event.seq > known);
+    let new = || {
+        events
+            .iter()
+            .filter(|event| event.kind == Kind::State && event.seq > known)
+    };
     let refused = |event: &&Entry| REFUSALS.contains(&event.reason_code.as_str());
     let found = new().find(refused).or_else(|| new().next());
     found.map_or_else(|| "nothing".to_owned(), |event| event.reason.clone())
@@ -290,13 +457,29 @@ pub fn compare(stage: &Stage, work: Work, app: App, show: &mut Show) -> Outcome 
     let [first, second] = text.map(|text| tree::without(&text, &excluded));
     let differing = tree::differing(&first, &second, SHOWN);
     let count = first.lines().count();
-    show.fact("compared", json!({ "paths": count, "equal": differing.is_empty(), "differing": differing }));
+    show.fact(
+        "compared",
+        json!({ "paths": count, "equal": differing.is_empty(), "differing": differing }),
+    );
     if !differing.is_empty() {
         return Err(broken("the nodes' trees differ", differing.join(", ")));
     }
-    show.step("trees", format!("{} paths of node1 and node2: equal", thousands(count as u64)));
-    show.step("", "names, types, content, modes, owners, times to the nanosecond, links, attributes");
-    if app == App::Ledger { written(stage, show) } else { Ok(()) }
+    show.step(
+        "trees",
+        format!(
+            "{} paths of node1 and node2: equal",
+            thousands(count as u64)
+        ),
+    );
+    show.step(
+        "",
+        "names, types, content, modes, owners, times to the nanosecond, links, attributes",
+    );
+    if app == App::Ledger {
+        written(stage, show)
+    } else {
+        Ok(())
+    }
 }
 
 /// As both nodes show them, with nothing in flight.
@@ -307,7 +490,13 @@ fn trees(stage: &Stage, app: App) -> Result<[String; 2], Failure> {
         // A database writes by itself.
         stage.nodes[1].call::<Ordered>(&Request::Stop(order()))?;
         for node in &stage.nodes {
-            node.reach("stopped", PATIENCE, &stage.interrupt, |status| status.here.state == "STOP", |_| {})?;
+            node.reach(
+                "stopped",
+                PATIENCE,
+                &stage.interrupt,
+                |status| status.here.state == "STOP",
+                |_| {},
+            )?;
         }
     }
     let [first, second] = [list(stage, 0)?, list(stage, 1)?].map(|(child, path)| read(child, path));
@@ -318,7 +507,10 @@ fn list(stage: &Stage, at: usize) -> Result<(Child, PathBuf), Failure> {
     let cannot = failed("cannot list a tree");
     let path = stage.path(&format!("listing{}", at + 1));
     let mut command = stage.part(&stage.nodes[at].host, "list");
-    command.arg(&stage.places.data).stdout(File::create(&path).map_err(cannot)?).stderr(Stdio::null());
+    command
+        .arg(&stage.places.data)
+        .stdout(File::create(&path).map_err(cannot)?)
+        .stderr(Stdio::null());
     Ok((command.spawn().map_err(cannot)?, path))
 }
 
@@ -333,10 +525,28 @@ fn read(mut child: Child, path: PathBuf) -> Result<String, Failure> {
 /// The tree is what was written into it at the beginning.
 fn written(stage: &Stage, show: &mut Show) -> Outcome {
     let mut command = stage.part(&stage.nodes[1].host, "check-tree");
-    command.arg(stage.places.data.join("tree")).arg("--manifest").arg(stage.path("manifest"));
-    let findings: crate::demo::check::Findings = crate::demo::answer(&mut command, "cannot read the tree")?;
-    show.step("files", format!("{} of {} are what was written in step 1", thousands(findings.files_equal), thousands(findings.files)));
-    if findings.tree_equal() { Ok(()) } else { Err(broken("the tree is not what was written", findings.problems.join(", "))) }
+    command
+        .arg(stage.places.data.join("tree"))
+        .arg("--manifest")
+        .arg(stage.path("manifest"));
+    let findings: crate::demo::check::Findings =
+        crate::demo::answer(&mut command, "cannot read the tree")?;
+    show.step(
+        "files",
+        format!(
+            "{} of {} are what was written in step 1",
+            thousands(findings.files_equal),
+            thousands(findings.files)
+        ),
+    );
+    if findings.tree_equal() {
+        Ok(())
+    } else {
+        Err(broken(
+            "the tree is not what was written",
+            findings.problems.join(", "),
+        ))
+    }
 }
 
 #[cfg(test)]
@@ -357,7 +567,12 @@ mod tests {
             reason_code: code.to_owned(),
             consequence: String::new(),
         };
-        let events = [event(1, "fenced"), event(2, "holding"), event(3, "fenced"), event(4, "peer_serves")];
+        let events = [
+            event(1, "fenced"),
+            event(2, "holding"),
+            event(3, "fenced"),
+            event(4, "peer_serves"),
+        ];
         assert_eq!(refusal(&events, 1), "fenced 3");
         assert_eq!(refusal(&events, 3), "peer_serves 4");
         assert_eq!(refusal(&events, last_number(&events)), "nothing");

@@ -24,16 +24,28 @@ pub struct Built {
 
 /// Writes `files` files beneath `root`, and a line `DIGEST PATH` for each into `manifest`.
 pub fn build(root: &Path, files: u32, manifest: &Path) -> Result<Built, Failure> {
-    let folders = on_all_cores(files.div_ceil(FILES_PER_FOLDER) as usize, |folder| build_folder(root, files, folder as u32));
-    let (lines, bytes): (String, Vec<u64>) = folders.map_err(failed("cannot build the tree"))?.into_iter().unzip();
+    let folders = on_all_cores(files.div_ceil(FILES_PER_FOLDER) as usize, |folder| {
+        build_folder(root, files, folder as u32)
+    });
+    let (lines, bytes): (String, Vec<u64>) = folders
+        .map_err(failed("cannot build the tree"))?
+        .into_iter()
+        .unzip();
     fs::write(manifest, lines).map_err(failed("cannot write the tree's digests"))?;
-    Ok(Built { files: files.into(), bytes: bytes.iter().sum() })
+    Ok(Built {
+        files: files.into(),
+        bytes: bytes.iter().sum(),
+    })
 }
 
 /// Its lines of the manifest, and its bytes.
 fn build_folder(root: &Path, files: u32, folder: u32) -> io::Result<(String, u64)> {
     let (mut lines, mut bytes, mut content) = (String::new(), 0, Vec::new());
-    let below = format!("{:03}/{:02}", folder / FOLDERS_PER_FOLDER, folder % FOLDERS_PER_FOLDER);
+    let below = format!(
+        "{:03}/{:02}",
+        folder / FOLDERS_PER_FOLDER,
+        folder % FOLDERS_PER_FOLDER
+    );
     fs::create_dir_all(root.join(&below))?;
     let first = folder * FILES_PER_FOLDER;
     for number in first..(first + FILES_PER_FOLDER).min(files) {
@@ -49,7 +61,11 @@ fn build_folder(root: &Path, files: u32, folder: u32) -> io::Result<(String, u64
 /// Sizes are those of mail and web content: small, now and then a larger one.
 fn fill(number: u32, content: &mut Vec<u8>) {
     let mut state = u64::from(number).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-    let size = if number % 1000 == 999 { 256 * 1024 } else { 64 + (mix(&mut state) % 2000) as usize };
+    let size = if number % 1000 == 999 {
+        256 * 1024
+    } else {
+        64 + (mix(&mut state) % 2000) as usize
+    };
     content.clear();
     while content.len() < size {
         content.extend_from_slice(&mix(&mut state).to_le_bytes());
@@ -80,8 +96,20 @@ pub fn list(root: &Path, out: &mut impl Write) -> io::Result<usize> {
     // A file of several names is told by the first of them.
     let mut first: HashMap<u64, usize> = HashMap::new();
     for (at, (inode, links, text)) in lines.into_iter().enumerate() {
-        let same = if links > 1 { *first.entry(inode).or_insert(at) } else { at };
-        writeln!(out, "{text} links={links}{}", if same == at { String::new() } else { format!(" same-as={}", paths[same].display()) })?;
+        let same = if links > 1 {
+            *first.entry(inode).or_insert(at)
+        } else {
+            at
+        };
+        writeln!(
+            out,
+            "{text} links={links}{}",
+            if same == at {
+                String::new()
+            } else {
+                format!(" same-as={}", paths[same].display())
+            }
+        )?;
     }
     Ok(paths.len())
 }
@@ -107,7 +135,10 @@ fn line(root: &Path, path: &Path) -> io::Result<(u64, u64, String)> {
     let what = if kind.is_dir() {
         "dir".into()
     } else if kind.is_symlink() {
-        format!("link {}", escaped(fs::read_link(path)?.as_os_str().as_bytes()))
+        format!(
+            "link {}",
+            escaped(fs::read_link(path)?.as_os_str().as_bytes())
+        )
     } else if kind.is_file() {
         format!("file {} {}", meta.size(), content(path)?)
     } else if kind.is_block_device() || kind.is_char_device() {
@@ -115,13 +146,29 @@ fn line(root: &Path, path: &Path) -> io::Result<(u64, u64, String)> {
     } else {
         "other".into()
     };
-    let name = escaped(path.strip_prefix(root).unwrap_or(path).as_os_str().as_bytes());
+    let name = escaped(
+        path.strip_prefix(root)
+            .unwrap_or(path)
+            .as_os_str()
+            .as_bytes(),
+    );
     let links = if kind.is_dir() { 1 } else { meta.nlink() };
-    Ok((meta.ino(), links, format!("/{name} {what} {}{}", numbers(&meta), attributes(path)?)))
+    Ok((
+        meta.ino(),
+        links,
+        format!("/{name} {what} {}{}", numbers(&meta), attributes(path)?),
+    ))
 }
 
 fn numbers(meta: &Metadata) -> String {
-    format!("mode={:o} owner={}:{} time={}.{:09}", meta.mode(), meta.uid(), meta.gid(), meta.mtime(), meta.mtime_nsec())
+    format!(
+        "mode={:o} owner={}:{} time={}.{:09}",
+        meta.mode(),
+        meta.uid(),
+        meta.gid(),
+        meta.mtime(),
+        meta.mtime_nsec()
+    )
 }
 
 fn content(path: &Path) -> io::Result<blake3::Hash> {
@@ -137,7 +184,10 @@ fn attributes(path: &Path) -> io::Result<String> {
         Err(rustix::io::Errno::NOTSUP) => 0,
         Err(why) => return Err(why.into()),
     };
-    let mut sorted: Vec<&[u8]> = names[..length].split(|&byte| byte == 0).filter(|name| !name.is_empty()).collect();
+    let mut sorted: Vec<&[u8]> = names[..length]
+        .split(|&byte| byte == 0)
+        .filter(|name| !name.is_empty())
+        .collect();
     sorted.sort_unstable();
     let mut text = String::new();
     for name in sorted {
@@ -155,7 +205,9 @@ fn escaped(bytes: &[u8]) -> String {
 /// The lines of what is replicated: `excluded` holds a module's patterns, of the forms `/name`, `/*end` and `/directory/**`.
 pub fn without(text: &str, excluded: &[String]) -> String {
     let out = |path: &str| excluded.iter().any(|pattern| matches(pattern, path));
-    let kept = text.lines().filter(|line| !out(line.split(' ').next().unwrap_or_default()));
+    let kept = text
+        .lines()
+        .filter(|line| !out(line.split(' ').next().unwrap_or_default()));
     kept.flat_map(|line| [line, "\n"]).collect()
 }
 
@@ -164,17 +216,29 @@ fn matches(pattern: &str, path: &str) -> bool {
         return path.len() > directory.len() && path.starts_with(directory);
     }
     match pattern.strip_prefix("/*") {
-        Some(end) => path.strip_prefix('/').is_some_and(|name| !name.contains('/') && name.ends_with(end)),
+        Some(end) => path
+            .strip_prefix('/')
+            .is_some_and(|name| !name.contains('/') && name.ends_with(end)),
         None => path == pattern,
     }
 }
 
 /// The first few paths whose lines differ.
 pub fn differing(a: &str, b: &str, most: usize) -> Vec<String> {
-    let lines = |text: &str| text.lines().map(str::to_owned).collect::<std::collections::BTreeSet<_>>();
+    let lines = |text: &str| {
+        text.lines()
+            .map(str::to_owned)
+            .collect::<std::collections::BTreeSet<_>>()
+    };
     let (a, b) = (lines(a), lines(b));
-    let names = a.symmetric_difference(&b).map(|line| line.split(' ').next().unwrap_or_default().to_owned());
-    names.collect::<std::collections::BTreeSet<_>>().into_iter().take(most).collect()
+    let names = a
+        .symmetric_difference(&b)
+        .map(|line| line.split(' ').next().unwrap_or_default().to_owned());
+    names
+        .collect::<std::collections::BTreeSet<_>>()
+        .into_iter()
+        .take(most)
+        .collect()
 }
 
 #[cfg(test)]
@@ -199,9 +263,13 @@ mod tests {
 
     #[test]
     fn what_stays_local_is_left_out() {
-        let text = "/a.pid file\n/d/a.pid file\n/tmp dir\n/tmp/x file\n/ibtmp1 file\n/ibtmp10 file\n";
+        let text =
+            "/a.pid file\n/d/a.pid file\n/tmp dir\n/tmp/x file\n/ibtmp1 file\n/ibtmp10 file\n";
         let excluded = ["/*.pid", "/tmp/**", "/ibtmp1"].map(str::to_owned);
-        assert_eq!(without(text, &excluded), "/d/a.pid file\n/tmp dir\n/ibtmp10 file\n");
+        assert_eq!(
+            without(text, &excluded),
+            "/d/a.pid file\n/tmp dir\n/ibtmp10 file\n"
+        );
         assert_eq!(without(text, &[]), text);
     }
 
@@ -211,10 +279,20 @@ mod tests {
         let path = |name: &str| tmp.path().join(name);
         let before = of(tmp.path());
         assert_eq!(differing(&before, &of(tmp.path()), 5), Vec::<String>::new());
-        assert!(before.contains("same-as=") && before.contains("/d/s link a\\x20b"), "{before}");
+        assert!(
+            before.contains("same-as=") && before.contains("/d/s link a\\x20b"),
+            "{before}"
+        );
         let changes: [&dyn Fn(); 4] = [
             &|| fs::set_permissions(path("d/c"), fs::Permissions::from_mode(0o600)).expect("set"),
-            &|| fs::File::options().write(true).open(path("d/c")).expect("there").set_modified(std::time::UNIX_EPOCH).expect("set"),
+            &|| {
+                fs::File::options()
+                    .write(true)
+                    .open(path("d/c"))
+                    .expect("there")
+                    .set_modified(std::time::UNIX_EPOCH)
+                    .expect("set")
+            },
             &|| fs::write(path("d/c"), "two").expect("written"),
             &|| fs::remove_file(path("d/s")).expect("removed"),
         ];

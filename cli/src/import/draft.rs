@@ -115,16 +115,35 @@ impl Draft {
 
     /// A directory; its name is told apart from those that are there.
     pub(super) fn replicate(&mut self, replicate: Replicate) {
-        let last = |directory: &str| directory.trim_end_matches('/').rsplit('/').next().unwrap_or_default().to_owned();
-        let taken = self.replicate.iter().any(|other| last(&other.directory) == last(&replicate.directory));
+        let last = |directory: &str| {
+            directory
+                .trim_end_matches('/')
+                .rsplit('/')
+                .next()
+                .unwrap_or_default()
+                .to_owned()
+        };
+        let taken = self
+            .replicate
+            .iter()
+            .any(|other| last(&other.directory) == last(&replicate.directory));
         let name = taken.then(|| replicate.directory.trim_matches('/').replace('/', "-"));
         self.replicate.push(Replicate { name, ..replicate });
     }
 
     /// A check; names are for sentences, and are told apart.
     pub(super) fn check(&mut self, check: Check) {
-        let plain: String = check.name.chars().filter(|c| !c.is_control()).take(100).collect();
-        let base = if plain.is_empty() { check.kind.to_owned() } else { plain };
+        let plain: String = check
+            .name
+            .chars()
+            .filter(|c| !c.is_control())
+            .take(100)
+            .collect();
+        let base = if plain.is_empty() {
+            check.kind.to_owned()
+        } else {
+            plain
+        };
         let mut name = base.clone();
         for number in 2.. {
             if self.check.iter().all(|other| other.name != name) {
@@ -158,7 +177,9 @@ impl Draft {
 
 /// A time with its units.
 pub(super) fn written(time: Duration) -> String {
-    humantime::format_duration(time).to_string().replace(' ', "")
+    humantime::format_duration(time)
+        .to_string()
+        .replace(' ', "")
 }
 
 /// An address with the length of its prefix.
@@ -166,7 +187,10 @@ pub(super) fn with_prefix(address: IpAddr, prefix: u8) -> String {
     format!("{address}/{prefix}")
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes what it writes by reference")]
+#[expect(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde passes what it writes by reference"
+)]
 fn word<S: Serializer>(kind: &ModuleKind, to: S) -> Result<S::Ok, S::Error> {
     to.serialize_str(match kind {
         ModuleKind::Mirror => "mirror",

@@ -56,15 +56,28 @@ const BUILT_IN: [&str; 34] = [
 ///
 /// # Errors
 /// It is no such file, or has several instances.
-pub fn module(name: &str, source: Source, wanted: Option<&str>, site: &Site) -> Result<Import, Failure> {
-    let mut notes = Notes { lines: source.lines, ..Notes::new(name) };
+pub fn module(
+    name: &str,
+    source: Source,
+    wanted: Option<&str>,
+    site: &Site,
+) -> Result<Import, Failure> {
+    let mut notes = Notes {
+        lines: source.lines,
+        ..Notes::new(name)
+    };
     let all = read(&source.text).map_err(|(line, why)| {
         let (file, line) = notes.place(line);
         refused(format!("{file}:{line}: {why}"), "correct it there")
     })?;
-    all.iter().for_each(|statement| around(&mut notes, statement));
+    all.iter()
+        .for_each(|statement| around(&mut notes, statement));
     let (unit, parts) = choose(name, &all, wanted)?;
-    let kind = if site.directories.is_empty() { ModuleKind::Service } else { ModuleKind::Mirror };
+    let kind = if site.directories.is_empty() {
+        ModuleKind::Service
+    } else {
+        ModuleKind::Mirror
+    };
     let mut draft = Draft::new(kind, site.nodes(kind)?);
     if kind == ModuleKind::Service {
         let text = "keepalived moved the address between servers, and this module stays on one. Import it again with `--directory DIR`: then both \
@@ -72,15 +85,34 @@ pub fn module(name: &str, source: Source, wanted: Option<&str>, site: &Site) -> 
         notes.todo(parts[0].line, unit, text);
     }
     for directory in &site.directories {
-        draft.replicate(Replicate { directory: directory.clone(), ..Replicate::default() });
+        draft.replicate(Replicate {
+            directory: directory.clone(),
+            ..Replicate::default()
+        });
     }
-    let scripts = all.iter().filter(|statement| statement.keyword() == "vrrp_script").map(|script| (script.value(), script)).collect();
-    let mut reader = InstanceReader { notes, draft, scripts, files: Vec::new(), site, commands: BTreeMap::new() };
+    let scripts = all
+        .iter()
+        .filter(|statement| statement.keyword() == "vrrp_script")
+        .map(|script| (script.value(), script))
+        .collect();
+    let mut reader = InstanceReader {
+        notes,
+        draft,
+        scripts,
+        files: Vec::new(),
+        site,
+        commands: BTreeMap::new(),
+    };
     parts.iter().for_each(|part| reader.part(part));
     reader.leads(&parts);
     reader.runs();
     reader.draft.soften();
-    Ok(Import::new(Some(unit.to_owned()), &reader.draft, reader.files, reader.notes.all))
+    Ok(Import::new(
+        Some(unit.to_owned()),
+        &reader.draft,
+        reader.files,
+        reader.notes.all,
+    ))
 }
 
 /// What stands beside the instances.
@@ -89,13 +121,32 @@ fn around(notes: &mut Notes, statement: &Statement) {
     match keyword {
         "vrrp_script" | "vrrp_instance" | "vrrp_sync_group" => {}
         "global_defs" => {
-            if let Some(inner) = statement.block.iter().find(|inner| inner.keyword() == "notification_email") {
-                notes.todo(inner.line, "notification_email", "who is told is in [notify] of cluster.toml");
+            if let Some(inner) = statement
+                .block
+                .iter()
+                .find(|inner| inner.keyword() == "notification_email")
+            {
+                notes.todo(
+                    inner.line,
+                    "notification_email",
+                    "who is told is in [notify] of cluster.toml",
+                );
             }
-            let others = statement.block.iter().map(Statement::keyword).filter(|word| !word.contains("email") && !word.starts_with("smtp"));
+            let others = statement
+                .block
+                .iter()
+                .map(Statement::keyword)
+                .filter(|word| !word.contains("email") && !word.starts_with("smtp"));
             let others: Vec<&str> = others.collect();
             if !others.is_empty() {
-                notes.say(line, keyword, format!("settings of keepalived itself, not taken over: {}", others.join(", ")));
+                notes.say(
+                    line,
+                    keyword,
+                    format!(
+                        "settings of keepalived itself, not taken over: {}",
+                        others.join(", ")
+                    ),
+                );
             }
         }
         "virtual_server" | "virtual_server_group" => {
@@ -119,36 +170,67 @@ fn around(notes: &mut Notes, statement: &Statement) {
 const UNKNOWN: &str = "nothing was made of it. See what it does, and whether it is missed";
 
 /// An instance, or those of a group: they move together. With the name that the module gets.
-fn choose<'a>(file: &str, all: &'a [Statement], wanted: Option<&str>) -> Result<(&'a str, Vec<&'a Statement>), Failure> {
-    let of = |keyword: &'static str| all.iter().filter(move |statement| statement.keyword() == keyword);
+fn choose<'a>(
+    file: &str,
+    all: &'a [Statement],
+    wanted: Option<&str>,
+) -> Result<(&'a str, Vec<&'a Statement>), Failure> {
+    let of = |keyword: &'static str| {
+        all.iter()
+            .filter(move |statement| statement.keyword() == keyword)
+    };
     let mut units: Vec<(&str, Vec<&Statement>)> = Vec::new();
     for group in of("vrrp_sync_group") {
-        let names =
-            group.block.iter().filter(|inner| inner.keyword() == "group").flat_map(|inner| &inner.block).flat_map(|line| &line.words);
-        let members = names.filter_map(|name| of("vrrp_instance").find(|instance| instance.value() == name));
+        let names = group
+            .block
+            .iter()
+            .filter(|inner| inner.keyword() == "group")
+            .flat_map(|inner| &inner.block)
+            .flat_map(|line| &line.words);
+        let members =
+            names.filter_map(|name| of("vrrp_instance").find(|instance| instance.value() == name));
         let parts: Vec<&Statement> = members.chain([group]).collect();
         units.push((group.value(), parts));
     }
     for instance in of("vrrp_instance") {
-        if !units.iter().any(|(_, parts)| parts.iter().any(|part| std::ptr::eq(*part, instance))) {
+        if !units
+            .iter()
+            .any(|(_, parts)| parts.iter().any(|part| std::ptr::eq(*part, instance)))
+        {
             units.push((instance.value(), vec![instance]));
         }
     }
     let names: Vec<&str> = units.iter().map(|(name, _)| *name).collect();
-    let has = |unit: &(&str, Vec<&Statement>), name| unit.0 == name || unit.1.iter().any(|part| part.value() == name);
+    let has = |unit: &(&str, Vec<&Statement>), name| {
+        unit.0 == name || unit.1.iter().any(|part| part.value() == name)
+    };
     let at = match (wanted, units.len()) {
         (_, 0) => {
-            return Err(refused(format!("{file} has no vrrp_instance"), "name the keepalived.conf of a server that has virtual addresses"));
+            return Err(refused(
+                format!("{file} has no vrrp_instance"),
+                "name the keepalived.conf of a server that has virtual addresses",
+            ));
         }
         (None, 1) => 0,
         (None, _) => {
-            let cure = format!("each becomes a module of its own: say which with --instance {}", names[0]);
-            return Err(refused(format!("{file} has several instances: {}", names.join(", ")), cure));
+            let cure = format!(
+                "each becomes a module of its own: say which with --instance {}",
+                names[0]
+            );
+            return Err(refused(
+                format!("{file} has several instances: {}", names.join(", ")),
+                cure,
+            ));
         }
         (Some(name), _) => units
             .iter()
             .position(|unit| has(unit, name))
-            .ok_or_else(|| refused(format!("{file} has no instance {name}"), format!("it has {}", names.join(", "))))?,
+            .ok_or_else(|| {
+                refused(
+                    format!("{file} has no instance {name}"),
+                    format!("it has {}", names.join(", ")),
+                )
+            })?,
     };
     Ok(units.swap_remove(at))
 }
@@ -166,24 +248,47 @@ struct InstanceReader<'a> {
 impl<'a> InstanceReader<'a> {
     /// An instance, or what its group adds.
     fn part(&mut self, part: &'a Statement) {
-        let interface = part.block.iter().find(|inner| inner.keyword() == "interface").map(Statement::value);
+        let interface = part
+            .block
+            .iter()
+            .find(|inner| inner.keyword() == "interface")
+            .map(Statement::value);
         for inner in &part.block {
             let (line, keyword) = (inner.line, inner.keyword());
             match keyword {
-                "virtual_ipaddress" | "virtual_ipaddress_excluded" => inner.block.iter().for_each(|one| self.address(one, interface)),
+                "virtual_ipaddress" | "virtual_ipaddress_excluded" => inner
+                    .block
+                    .iter()
+                    .for_each(|one| self.address(one, interface)),
                 "track_script" => inner.block.iter().for_each(|one| self.script(one)),
                 "track_interface" => inner.block.iter().for_each(|one| {
                     let name = one.keyword();
-                    let check = Check { name: name.into(), kind: "interface", interface: Some(name.into()), ..Check::default() };
-                    self.draft.check(Check { on_failure: "failover", ..check });
+                    let check = Check {
+                        name: name.into(),
+                        kind: "interface",
+                        interface: Some(name.into()),
+                        ..Check::default()
+                    };
+                    self.draft.check(Check {
+                        on_failure: "failover",
+                        ..check
+                    });
                 }),
                 "notify_master" | "notify_backup" | "notify_fault" | "notify_stop" => {
                     if self.commands.insert(keyword, inner).is_some() {
-                        self.notes.todo(line, keyword, "there are several: only the last one was taken");
+                        self.notes.todo(
+                            line,
+                            keyword,
+                            "there are several: only the last one was taken",
+                        );
                     }
                 }
                 "notify" | "smtp_alert" | "notify_priority_changes" => {
-                    self.notes.todo(line, keyword, "who wants to know of changes is told by [notify] in cluster.toml");
+                    self.notes.todo(
+                        line,
+                        keyword,
+                        "who wants to know of changes is told by [notify] in cluster.toml",
+                    );
                 }
                 "virtual_routes" | "virtual_rules" => {
                     self.notes.todo(line, keyword, "they do not go with the address here: set them in `start`, and remove them in `stop`");
@@ -198,13 +303,27 @@ impl<'a> InstanceReader<'a> {
 
     /// `ADDRESS[/PREFIX] [dev INTERFACE] …`
     fn address(&mut self, one: &Statement, interface: Option<&str>) {
-        let (text, mask) = one.keyword().split_once('/').map_or((one.keyword(), None), |(text, mask)| (text, Some(mask)));
+        let (text, mask) = one
+            .keyword()
+            .split_once('/')
+            .map_or((one.keyword(), None), |(text, mask)| (text, Some(mask)));
         let Ok(ip) = text.parse::<IpAddr>() else {
-            return self.notes.todo(one.line, one.keyword(), "it is no IP address: add [[virtual_ip]] with address = \"ADDRESS/PREFIX\"");
+            return self.notes.todo(
+                one.line,
+                one.keyword(),
+                "it is no IP address: add [[virtual_ip]] with address = \"ADDRESS/PREFIX\"",
+            );
         };
         let whole = if ip.is_ipv4() { 32 } else { 128 };
-        let given = mask.and_then(|mask| mask.parse().ok()).or_else(|| (self.site.prefix)(ip));
-        let device = one.words.iter().skip_while(|word| *word != "dev").nth(1).map(String::as_str);
+        let given = mask
+            .and_then(|mask| mask.parse().ok())
+            .or_else(|| (self.site.prefix)(ip));
+        let device = one
+            .words
+            .iter()
+            .skip_while(|word| *word != "dev")
+            .nth(1)
+            .map(String::as_str);
         self.draft.virtual_ip.push(VirtualIp {
             // Without a prefix keepalived puts it on alone.
             address: with_prefix(ip, given.unwrap_or(whole)),
@@ -222,28 +341,67 @@ impl<'a> InstanceReader<'a> {
             return;
         }
         let Some(script) = self.scripts.get(name).copied() else {
-            return self.notes.todo(tracked.line, name, "there is no vrrp_script of that name: nothing is looked at");
+            return self.notes.todo(
+                tracked.line,
+                name,
+                "there is no vrrp_script of that name: nothing is looked at",
+            );
         };
         let get = |keyword: &str| script.block.iter().find(|inner| inner.keyword() == keyword);
         let Some(command) = get("script") else {
-            return self.notes.todo(script.line, name, "it has no `script`: nothing is looked at");
+            return self.notes.todo(
+                script.line,
+                name,
+                "it has no `script`: nothing is looked at",
+            );
         };
-        let weighed = tracked.words.iter().any(|word| word == "weight") || get("weight").is_some_and(|weight| weight.value() != "0");
+        let weighed = tracked.words.iter().any(|word| word == "weight")
+            || get("weight").is_some_and(|weight| weight.value() != "0");
         if weighed {
-            self.notes.say(tracked.line, name, "it has a weight: here the other node serves when it fails, whatever it weighs");
+            self.notes.say(
+                tracked.line,
+                name,
+                "it has a weight: here the other node serves when it fails, whatever it weighs",
+            );
         }
         for inner in &script.block {
-            if !["script", "weight", "interval", "timeout", "rise", "fall", "user", "init_fail"].contains(&inner.keyword()) {
+            if ![
+                "script",
+                "weight",
+                "interval",
+                "timeout",
+                "rise",
+                "fall",
+                "user",
+                "init_fail",
+            ]
+            .contains(&inner.keyword())
+            {
                 self.notes.todo(inner.line, inner.keyword(), UNKNOWN);
             }
         }
         let seconds = |keyword| get(keyword).and_then(|inner| seconds(inner.value()));
-        let times = |keyword| get(keyword).and_then(|inner| inner.value().parse().ok()).filter(|times| (1..=1000).contains(times));
+        let times = |keyword| {
+            get(keyword)
+                .and_then(|inner| inner.value().parse().ok())
+                .filter(|times| (1..=1000).contains(times))
+        };
         let interval = seconds("interval").unwrap_or(Duration::from_secs(1));
         let timeout = seconds("timeout").unwrap_or(interval).min(interval);
-        let plain = name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'));
-        let path = if plain { format!("check-{name}") } else { format!("check-line-{}", script.line) };
-        self.command(&path, command, command.value(), &format!("vrrp_script {name}"));
+        let plain = name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'));
+        let path = if plain {
+            format!("check-{name}")
+        } else {
+            format!("check-line-{}", script.line)
+        };
+        self.command(
+            &path,
+            command,
+            command.value(),
+            &format!("vrrp_script {name}"),
+        );
         self.draft.check(Check {
             name: name.into(),
             kind: "script",
@@ -268,26 +426,53 @@ impl<'a> InstanceReader<'a> {
             );
         }
         if program.starts_with('/') && !(self.site.is_there)(program) {
-            self.notes.todo(statement.line, what, format!("{program} is not on this machine: bring it, or change `{path}`"));
+            self.notes.todo(
+                statement.line,
+                what,
+                format!("{program} is not on this machine: bring it, or change `{path}`"),
+            );
         } else if program.contains("/keepalived/") {
-            let text =
-                format!("{program} is needed on both nodes, and may go with keepalived: move it into this folder, and change `{path}`");
+            let text = format!(
+                "{program} is needed on both nodes, and may go with keepalived: move it into this folder, and change `{path}`"
+            );
             self.notes.todo(statement.line, what, text);
         }
-        self.files.push(file(path, format!("#!/bin/sh\n# {what} of keepalived.conf\n{command}\n"), true));
+        self.files.push(file(
+            path,
+            format!("#!/bin/sh\n# {what} of keepalived.conf\n{command}\n"),
+            true,
+        ));
     }
 
     /// Who leads: one file knows its own server only.
     fn leads(&mut self, parts: &[&Statement]) {
-        let values = |keyword: &'static str| parts.iter().flat_map(|part| &part.block).filter(move |inner| inner.keyword() == keyword);
-        let (Some(state), [one, other]) = (values("state").next(), self.draft.nodes.as_slice()) else { return };
+        let values = |keyword: &'static str| {
+            parts
+                .iter()
+                .flat_map(|part| &part.block)
+                .filter(move |inner| inner.keyword() == keyword)
+        };
+        let (Some(state), [one, other]) = (values("state").next(), self.draft.nodes.as_slice())
+        else {
+            return;
+        };
         if values("nopreempt").next().is_some() || self.draft.kind != ModuleKind::Mirror {
             return;
         }
-        let (here, there) = if self.site.here.as_ref() == Some(other) { (other, one) } else { (one, other) };
-        let preferred = if state.value() == "MASTER" { here.clone() } else { there.clone() };
-        let text =
-            format!("preferred_node is {preferred}, since this is the file of {here} and says {}: see whether that is so", state.value());
+        let (here, there) = if self.site.here.as_ref() == Some(other) {
+            (other, one)
+        } else {
+            (one, other)
+        };
+        let preferred = if state.value() == "MASTER" {
+            here.clone()
+        } else {
+            there.clone()
+        };
+        let text = format!(
+            "preferred_node is {preferred}, since this is the file of {here} and says {}: see whether that is so",
+            state.value()
+        );
         self.notes.say(state.line, "state", text);
         (self.draft.preferred_node, self.draft.failback) = (Some(preferred), Some(true));
     }
@@ -296,29 +481,51 @@ impl<'a> InstanceReader<'a> {
     fn runs(&mut self) {
         let command = |keyword| self.commands.get(keyword).copied();
         let (master, backup) = (command("notify_master"), command("notify_backup"));
-        let others: Vec<&Statement> = ["notify_fault", "notify_stop"].into_iter().filter_map(command).collect();
+        let others: Vec<&Statement> = ["notify_fault", "notify_stop"]
+            .into_iter()
+            .filter_map(command)
+            .collect();
         let stop = backup.or(others.first().copied());
         if master.is_none() && stop.is_none() {
             return;
         }
-        for other in others.into_iter().filter(|other| stop.is_some_and(|stop| stop.value() != other.value())) {
-            self.notes.todo(other.line, other.keyword(), "only one script stops here: put what this one did into `stop`");
+        for other in others
+            .into_iter()
+            .filter(|other| stop.is_some_and(|stop| stop.value() != other.value()))
+        {
+            self.notes.todo(
+                other.line,
+                other.keyword(),
+                "only one script stops here: put what this one did into `stop`",
+            );
         }
         for (path, statement) in [("start", master), ("stop", stop)] {
             match statement {
                 Some(statement) => {
                     if statement.words.len() > 2 {
-                        self.notes.say(statement.line, statement.keyword(), "it ran as another user: here scripts run as root");
+                        self.notes.say(
+                            statement.line,
+                            statement.keyword(),
+                            "it ran as another user: here scripts run as root",
+                        );
                     }
                     self.command(path, statement, statement.value(), statement.keyword());
                 }
                 None => {
                     self.notes.todo(0, path, format!("keepalived ran nothing for it: write into `{path}` what the other one needs"));
-                    self.files.push(file(path, "#!/bin/sh\n# keepalived ran nothing here.\n", true));
+                    self.files.push(file(
+                        path,
+                        "#!/bin/sh\n# keepalived ran nothing here.\n",
+                        true,
+                    ));
                 }
             }
         }
-        self.draft.application = Some(Application { start: "start", stop: "stop", ..Application::default() });
+        self.draft.application = Some(Application {
+            start: "start",
+            stop: "stop",
+            ..Application::default()
+        });
     }
 }
 
@@ -373,13 +580,21 @@ fn read(text: &str) -> Result<Vec<Statement>, (u32, &'static str)> {
         for token in tokens(content).ok_or((line, "a quotation mark is not closed"))? {
             let within = open.last_mut().expect("the file itself is never closed");
             match token {
-                Token::Word(word) if begun => within.last_mut().expect("it has begun").words.push(word),
+                Token::Word(word) if begun => {
+                    within.last_mut().expect("it has begun").words.push(word)
+                }
                 Token::Word(word) => {
-                    within.push(Statement { line, words: vec![word], block: Vec::new() });
+                    within.push(Statement {
+                        line,
+                        words: vec![word],
+                        block: Vec::new(),
+                    });
                     begun = true;
                 }
                 Token::Open if within.is_empty() => return Err((line, "a block without a name")),
-                Token::Open if open.len() > DEPTH => return Err((line, "too many blocks within each other")),
+                Token::Open if open.len() > DEPTH => {
+                    return Err((line, "too many blocks within each other"));
+                }
                 Token::Open => {
                     open.push(Vec::new());
                     begun = false;
@@ -409,7 +624,11 @@ fn tokens(line: &str) -> Option<Vec<Token>> {
             '#' | '!' => break,
             '{' | '}' => {
                 signs.next();
-                tokens.push(if sign == '{' { Token::Open } else { Token::Close });
+                tokens.push(if sign == '{' {
+                    Token::Open
+                } else {
+                    Token::Close
+                });
             }
             _ if sign.is_whitespace() => drop(signs.next()),
             _ => tokens.push(Token::Word(word(&mut signs)?)),

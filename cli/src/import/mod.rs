@@ -31,9 +31,19 @@ pub struct Note {
 
 impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Note { todo, file, line, about, text } = self;
+        let Note {
+            todo,
+            file,
+            line,
+            about,
+            text,
+        } = self;
         let mark = if *todo { "to do: " } else { "" };
-        let line = if *line > 0 { format!("{line}:") } else { String::new() };
+        let line = if *line > 0 {
+            format!("{line}:")
+        } else {
+            String::new()
+        };
         write!(f, "{mark}{file}:{line} {about}: {text}")
     }
 }
@@ -56,7 +66,11 @@ pub struct Notes {
 
 impl Notes {
     fn new(file: &str) -> Notes {
-        Notes { file: file.to_owned(), lines: Vec::new(), all: Vec::new() }
+        Notes {
+            file: file.to_owned(),
+            lines: Vec::new(),
+            all: Vec::new(),
+        }
     }
 
     /// For somebody to do.
@@ -71,12 +85,20 @@ impl Notes {
 
     fn add(&mut self, todo: bool, line: u32, about: String, text: String) {
         let (file, line) = self.place(line);
-        self.all.push(Note { todo, file, line, about, text });
+        self.all.push(Note {
+            todo,
+            file,
+            line,
+            about,
+            text,
+        });
     }
 
     /// The file that has this line, and where.
     fn place(&self, line: u32) -> (String, u32) {
-        let at = line.checked_sub(1).and_then(|at| self.lines.get(at as usize));
+        let at = line
+            .checked_sub(1)
+            .and_then(|at| self.lines.get(at as usize));
         at.cloned().unwrap_or_else(|| (self.file.clone(), line))
     }
 }
@@ -106,7 +128,10 @@ impl Site {
                 Ok(vec![node.cloned().unwrap_or_else(|| "node1".into())])
             }
             (_, []) => Ok(vec!["node1".into(), "node2".into()]),
-            (_, [_]) => Err(refused("it runs on two nodes, and there is one", "let the other machine join first: `understudy invite`")),
+            (_, [_]) => Err(refused(
+                "it runs on two nodes, and there is one",
+                "let the other machine join first: `understudy invite`",
+            )),
             (ModuleKind::Mirror, [_, _, _, ..]) => Err(refused(
                 format!("it runs on two nodes, and there are more: {all}"),
                 format!("name them: --nodes {},{}", self.nodes[0], self.nodes[1]),
@@ -128,17 +153,28 @@ pub struct Import {
 }
 
 impl Import {
-    fn new(name: Option<String>, draft: &Draft, mut files: Vec<Rendered>, mut notes: Vec<Note>) -> Import {
+    fn new(
+        name: Option<String>,
+        draft: &Draft,
+        mut files: Vec<Rendered>,
+        mut notes: Vec<Note>,
+    ) -> Import {
         notes.sort_by_key(|note| !note.todo);
         files.insert(0, file("module.toml", draft.text(), false));
         files.push(file("README.md", readme(&notes), false));
-        Import { kind: draft.kind, name, files, notes }
+        Import {
+            kind: draft.kind,
+            name,
+            files,
+            notes,
+        }
     }
 }
 
 /// The notes, to be kept beside the module until they are dealt with.
 fn readme(notes: &[Note]) -> String {
-    let mut text = "# What `understudy import` said of this module\nRemove what is done.\n".to_owned();
+    let mut text =
+        "# What `understudy import` said of this module\nRemove what is done.\n".to_owned();
     for note in notes {
         text += &format!("- {}\n", crate::output::one_line(&note.to_string()));
     }
@@ -146,7 +182,11 @@ fn readme(notes: &[Note]) -> String {
 }
 
 fn file(path: &str, text: impl Into<String>, executable: bool) -> Rendered {
-    Rendered { path: path.into(), bytes: text.into().into_bytes(), executable }
+    Rendered {
+        path: path.into(),
+        bytes: text.into().into_bytes(),
+        executable,
+    }
 }
 
 fn refused(why: impl Into<String>, cure: impl Into<String>) -> Failure {
@@ -155,6 +195,14 @@ fn refused(why: impl Into<String>, cure: impl Into<String>) -> Failure {
 
 /// The text of a file that another product reads. What is no UTF-8 is from the time before it, in names and remarks: Latin-1.
 pub fn text(bytes: Vec<u8>) -> String {
-    let text = String::from_utf8(bytes).unwrap_or_else(|error| error.as_bytes().iter().map(|&byte| char::from(byte)).collect());
-    text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text)
+    let text = String::from_utf8(bytes).unwrap_or_else(|error| {
+        error
+            .as_bytes()
+            .iter()
+            .map(|&byte| char::from(byte))
+            .collect()
+    });
+    text.strip_prefix('\u{feff}')
+        .map(str::to_owned)
+        .unwrap_or(text)
 }

@@ -52,7 +52,11 @@ fn a_healthy_cluster() {
     );
     assert_eq!(
         cluster::plugin_line(&read(&healthy()), None, now()),
-        (0, "UNDERSTUDY OK - db: PRIM on alpha, SECOND on beta | modules=1 critical=0 warning=0".into())
+        (
+            0,
+            "UNDERSTUDY OK - db: PRIM on alpha, SECOND on beta | modules=1 critical=0 warning=0"
+                .into()
+        )
     );
 }
 
@@ -70,8 +74,7 @@ fn troubled() -> Value {
     module["can_fail_over"] = json!({ "now": false, "reason": "there is no secondary that has everything", "reason_code": "alone" });
     module["virtual_ips"][0]["node"] = Value::Null;
     module["checks"][0] = json!({ "name": "sql", "ok": false, "output": "refused" });
-    module["kept"] =
-        json!([{ "id": "20260102T030405Z-0a1b2c3d", "time": "2026-01-02T03:04:05Z", "bytes": 2048, "path": "/srv/db/x", "node": "beta" }]);
+    module["kept"] = json!([{ "id": "20260102T030405Z-0a1b2c3d", "time": "2026-01-02T03:04:05Z", "bytes": 2048, "path": "/srv/db/x", "node": "beta" }]);
     status
 }
 
@@ -94,7 +97,10 @@ fn what_is_wrong_is_said_with_what_to_do() {
          a node takes them in when the module is stopped there and `understudy reload` is said",
         "  beta is not heard",
     ] {
-        assert!(text.lines().any(|found| found == line), "{line}\nin\n{text}");
+        assert!(
+            text.lines().any(|found| found == line),
+            "{line}\nin\n{text}"
+        );
     }
     assert_eq!(cluster::plugin_line(&read(&troubled()), None, now()).0, 1);
 }
@@ -107,7 +113,12 @@ fn nobody_serves_is_critical_and_comes_first() {
     status["modules"][0]["nodes"][0]["reason"] = json!("outdated | waits");
     let (code, line) = cluster::plugin_line(&read(&status), None, now());
     assert_eq!(code, 2);
-    assert!(line.starts_with("UNDERSTUDY CRITICAL - db is down: nobody serves it. alpha says: outdated / waits"), "{line}");
+    assert!(
+        line.starts_with(
+            "UNDERSTUDY CRITICAL - db is down: nobody serves it. alpha says: outdated / waits"
+        ),
+        "{line}"
+    );
     assert_eq!(line.matches('|').count(), 1);
 }
 
@@ -128,11 +139,15 @@ fn an_operator_s_stop_is_a_warning() {
 #[test]
 fn networks_versions_and_files_are_compared() {
     let mut status = healthy();
-    status["nodes"][1]["networks"][1] = json!({ "network": 1, "state": "down", "silence_seconds": 12.4 });
+    status["nodes"][1]["networks"][1] =
+        json!({ "network": 1, "state": "down", "silence_seconds": 12.4 });
     status["nodes"][1]["version"] = json!("0.2.0");
     status["nodes"][1]["config_digest"] = json!("e");
     status["modules"][0]["failover"] = json!(false);
-    let told: Vec<String> = verdict::findings(&read(&status)).into_iter().map(|finding| finding.text).collect();
+    let told: Vec<String> = verdict::findings(&read(&status))
+        .into_iter()
+        .map(|finding| finding.text)
+        .collect();
     assert_eq!(
         told,
         [
@@ -142,7 +157,10 @@ fn networks_versions_and_files_are_compared() {
         ]
     );
     assert_eq!(
-        cluster::plugin_line(&read(&status), Some("db"), now()).1.matches("network").count(),
+        cluster::plugin_line(&read(&status), Some("db"), now())
+            .1
+            .matches("network")
+            .count(),
         0,
         "nodes are no matter of one module"
     );
@@ -155,9 +173,19 @@ fn progress_and_farms_and_colours() {
     status["modules"][0]["kind"] = json!("farm");
     status["modules"][0]["farm"] = json!({ "map": { "servers": [{ "name": "alpha", "serving": true, "share": 1.0 }, { "name": "beta", "serving": false, "drained": true, "share": 0.0 }] } });
     let text = cluster(&read(&status), now(), true);
-    assert!(text.contains("  resync   content: 1 of 2 files, 50 B of 100 B (50 %)\n"), "{text}");
-    assert!(text.contains("  servers  alpha serves 100 %, beta does not serve 0 % (drained)\n"), "{text}");
-    assert!(text.contains("\x1b[1;33mdb  farm  WARNING [partly_up]\x1b[0m\n") && text.contains("\x1b[32mPRIM"), "{text}");
+    assert!(
+        text.contains("  resync   content: 1 of 2 files, 50 B of 100 B (50 %)\n"),
+        "{text}"
+    );
+    assert!(
+        text.contains("  servers  alpha serves 100 %, beta does not serve 0 % (drained)\n"),
+        "{text}"
+    );
+    assert!(
+        text.contains("\x1b[1;33mdb  farm  WARNING [partly_up]\x1b[0m\n")
+            && text.contains("\x1b[32mPRIM"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -165,7 +193,10 @@ fn an_empty_or_hostile_answer_does_not_hurt() {
     assert!(cluster(&read(&json!({})), now(), false).contains("no modules"));
     let odd = json!({ "modules": [{ "name": "a\nb", "kept": null, "checks": null, "nodes": [{ "node": "n", "since": "yesterday" }] }], "more": 1 });
     let text = cluster(&read(&odd), now(), false);
-    assert!(text.contains("a b  ") && text.contains("yesterday"), "{text}");
+    assert!(
+        text.contains("a b  ") && text.contains("yesterday"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -181,7 +212,10 @@ fn a_watch_prints_what_changed() {
             "db  can fail over: no, there is no secondary that has everything [alone]",
         ]
     );
-    assert_eq!(cluster::changes(Some(&before), &ClusterStatus::default()), ["db  is gone"]);
+    assert_eq!(
+        cluster::changes(Some(&before), &ClusterStatus::default()),
+        ["db  is gone"]
+    );
 }
 
 #[test]
@@ -191,8 +225,14 @@ fn events_are_lines() {
         "reason": "goes on without beta:\nlost", "reason_code": "degraded", "consequence": "serves alone",
     }))
     .expect("an event");
-    assert_eq!(cluster::step(&entry), "  alpha  ALONE  goes on without beta: lost [degraded]");
-    assert_eq!(cluster::logged(&entry), "2026-11-23T21:00:00.5Z  alpha  ALONE   goes on without beta: lost [degraded] -> serves alone");
+    assert_eq!(
+        cluster::step(&entry),
+        "  alpha  ALONE  goes on without beta: lost [degraded]"
+    );
+    assert_eq!(
+        cluster::logged(&entry),
+        "2026-11-23T21:00:00.5Z  alpha  ALONE   goes on without beta: lost [degraded] -> serves alone"
+    );
 }
 
 use ::cluster::module::events as cluster_events;

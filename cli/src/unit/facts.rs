@@ -70,7 +70,10 @@ impl Unit {
 
     /// It has processes that can be looked at.
     pub fn runs(&self) -> bool {
-        matches!(self.get("ActiveState"), "active" | "reloading" | "refreshing")
+        matches!(
+            self.get("ActiveState"),
+            "active" | "reloading" | "refreshing"
+        )
     }
 
     /// A time as systemd prints it; none: unlimited, or not known.
@@ -80,18 +83,30 @@ impl Unit {
 
     /// Absolute paths in a list, without the signs that systemd knows before them.
     pub fn paths(&self, property: &str) -> Vec<PathBuf> {
-        let words = self.get(property).split_whitespace().map(|word| word.trim_start_matches(['-', '+', '!', ':', '@']));
-        words.filter(|word| word.starts_with('/')).map(PathBuf::from).collect()
+        let words = self
+            .get(property)
+            .split_whitespace()
+            .map(|word| word.trim_start_matches(['-', '+', '!', ':', '@']));
+        words
+            .filter(|word| word.starts_with('/'))
+            .map(PathBuf::from)
+            .collect()
     }
 
     /// Units in a list, without those that every service has.
     pub fn units(&self, properties: &[&str]) -> BTreeSet<String> {
         let ordinary = |unit: &&str| {
             let kind = unit.rsplit_once('.').map_or("", |(_, kind)| kind);
-            !matches!(kind, "service" | "socket" | "timer" | "path") || unit.starts_with("systemd-") || unit.starts_with("dbus")
+            !matches!(kind, "service" | "socket" | "timer" | "path")
+                || unit.starts_with("systemd-")
+                || unit.starts_with("dbus")
         };
-        let all = properties.iter().flat_map(|property| self.get(property).split_whitespace());
-        all.filter(|unit| !ordinary(unit)).map(str::to_owned).collect()
+        let all = properties
+            .iter()
+            .flat_map(|property| self.get(property).split_whitespace());
+        all.filter(|unit| !ordinary(unit))
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Where something is on this machine that the service sees at `path`.
@@ -99,15 +114,24 @@ impl Unit {
         let mut bound = self.get("BindPaths").split_whitespace().filter_map(|word| {
             let mut parts = word.trim_start_matches('-').split(':');
             let (from, to) = (parts.next()?, parts.next()?);
-            path.strip_prefix(to).ok().map(|rest| Path::new(from).join(rest))
+            path.strip_prefix(to)
+                .ok()
+                .map(|rest| Path::new(from).join(rest))
         });
         bound.next().unwrap_or_else(|| path.to_owned())
     }
 
     /// What it keeps in /var/lib by systemd's hand.
     pub fn state(&self) -> Vec<PathBuf> {
-        let below = if self.get("DynamicUser") == "yes" { "/var/lib/private" } else { "/var/lib" };
-        self.get("StateDirectory").split_whitespace().map(|name| Path::new(below).join(name)).collect()
+        let below = if self.get("DynamicUser") == "yes" {
+            "/var/lib/private"
+        } else {
+            "/var/lib"
+        };
+        self.get("StateDirectory")
+            .split_whitespace()
+            .map(|name| Path::new(below).join(name))
+            .collect()
     }
 }
 
@@ -183,5 +207,6 @@ impl Facts {
 
 /// It can be written in a comment and in a list of words.
 pub fn is_plain(path: &Path) -> bool {
-    path.to_str().is_some_and(|text| !text.chars().any(char::is_control))
+    path.to_str()
+        .is_some_and(|text| !text.chars().any(char::is_control))
 }

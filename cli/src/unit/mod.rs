@@ -38,22 +38,37 @@ pub struct Proposal {
 impl Proposal {
     /// `module.toml` with the reasons above, and with what the template has no place for.
     pub fn complete(&self, module: &[u8]) -> Vec<u8> {
-        let reasons: String = self.words().lines().map(|line| format!("# {line}\n")).collect();
-        let tables = if self.tables.is_empty() { String::new() } else { format!("\n# Seen as well.{}", self.tables) };
+        let reasons: String = self
+            .words()
+            .lines()
+            .map(|line| format!("# {line}\n"))
+            .collect();
+        let tables = if self.tables.is_empty() {
+            String::new()
+        } else {
+            format!("\n# Seen as well.{}", self.tables)
+        };
         [reasons.as_bytes(), b"\n", module, tables.as_bytes()].concat()
     }
 
     /// The reasons, what nobody could see, and what an administrator does before the first start.
     pub fn words(&self) -> String {
         let mut text = String::new();
-        for (title, lines) in [("What was seen, and what follows:", &self.why), ("What could not be seen:", &self.unknown)] {
+        for (title, lines) in [
+            ("What was seen, and what follows:", &self.why),
+            ("What could not be seen:", &self.unknown),
+        ] {
             text += title;
             // Names of processes are in here: a line end in one would be a line of the module's.
-            lines.iter().for_each(|line| text += &format!("\n- {}", one_line(line)));
+            lines
+                .iter()
+                .for_each(|line| text += &format!("\n- {}", one_line(line)));
             text.push('\n');
         }
         let units = self.units.join(" ");
-        text + &format!("Before the first start, on both servers: systemctl disable --now {units}\n")
+        text + &format!(
+            "Before the first start, on both servers: systemctl disable --now {units}\n"
+        )
     }
 }
 
@@ -122,7 +137,17 @@ const SHARED: [&str; 14] = [
     "/var/www",
     "/export",
 ];
-const LOCAL: [&str; 9] = ["/dev", "/proc", "/run", "/sys", "/tmp", "/var/cache", "/var/lock", "/var/log", "/var/run"];
+const LOCAL: [&str; 9] = [
+    "/dev",
+    "/proc",
+    "/run",
+    "/sys",
+    "/tmp",
+    "/var/cache",
+    "/var/lock",
+    "/var/log",
+    "/var/run",
+];
 const SYSTEM: [&str; 16] = [
     "/bin",
     "/boot",
@@ -148,10 +173,16 @@ pub fn home(directory: &Path) -> Home {
     if within(&LOCAL) || directory.starts_with("/var/tmp") {
         return Home::Local;
     }
-    let shared =
-        SHARED.iter().map(Path::new).filter(|shared| directory.starts_with(shared)).max_by_key(|shared| shared.components().count());
+    let shared = SHARED
+        .iter()
+        .map(Path::new)
+        .filter(|shared| directory.starts_with(shared))
+        .max_by_key(|shared| shared.components().count());
     let own = shared.unwrap_or(Path::new("/"));
-    if within(&SYSTEM) || directory == own || (directory.starts_with("/usr") && own == Path::new("/")) {
+    if within(&SYSTEM)
+        || directory == own
+        || (directory.starts_with("/usr") && own == Path::new("/"))
+    {
         return Home::System;
     }
     // A folder right in the root directory is often one of many applications: /data/shop.
@@ -162,7 +193,10 @@ pub fn home(directory: &Path) -> Home {
 /// What a module of this service should be. `directory`: what the administrator has named in place of what was seen.
 pub fn propose(facts: &Facts, directory: Option<&str>) -> Result<Proposal, Refusal> {
     let unit = &facts.unit;
-    if ["RootDirectory", "RootImage"].iter().any(|property| !unit.get(property).is_empty()) {
+    if ["RootDirectory", "RootImage"]
+        .iter()
+        .any(|property| !unit.get(property).is_empty())
+    {
         return Err(Refusal::Root);
     }
     if facts.confined || starts_container(unit) {
@@ -174,7 +208,11 @@ pub fn propose(facts: &Facts, directory: Option<&str>) -> Result<Proposal, Refus
         None => directories(facts, &mut proposal),
     };
     if directories.is_empty() {
-        return Err(if unit.runs() { Refusal::Nothing } else { Refusal::Stopped });
+        return Err(if unit.runs() {
+            Refusal::Nothing
+        } else {
+            Refusal::Stopped
+        });
     }
     replicate(facts, &directories, &mut proposal);
     ports(facts, &mut proposal);
@@ -182,21 +220,40 @@ pub fn propose(facts: &Facts, directory: Option<&str>) -> Result<Proposal, Refus
     alike(facts, &directories, &mut proposal);
     neighbours(unit, &mut proposal);
     unknown(facts, &mut proposal);
-    proposal.values.insert("unit".into(), unit.name().to_owned());
+    proposal
+        .values
+        .insert("unit".into(), unit.name().to_owned());
     proposal.directories = directories;
     Ok(proposal)
 }
 
 /// Its processes are children of a container's engine, not of the unit.
 fn starts_container(unit: &Unit) -> bool {
-    let program = unit.get("ExecStart").split_whitespace().find_map(|word| word.strip_prefix("path="));
+    let program = unit
+        .get("ExecStart")
+        .split_whitespace()
+        .find_map(|word| word.strip_prefix("path="));
     let name = program.and_then(|program| program.rsplit('/').next());
-    name.is_some_and(|name| ["docker", "docker-compose", "podman", "nerdctl", "systemd-nspawn", "lxc-start"].contains(&name))
+    name.is_some_and(|name| {
+        [
+            "docker",
+            "docker-compose",
+            "podman",
+            "nerdctl",
+            "systemd-nspawn",
+            "lxc-start",
+        ]
+        .contains(&name)
+    })
 }
 
 /// The directories to replicate: the smallest folders of the service's own that hold all it writes.
 fn directories(facts: &Facts, proposal: &mut Proposal) -> Vec<PathBuf> {
-    let (mut data, mut local, mut system) = (BTreeMap::<PathBuf, BTreeSet<(&Path, Sign)>>::new(), BTreeSet::new(), BTreeSet::new());
+    let (mut data, mut local, mut system) = (
+        BTreeMap::<PathBuf, BTreeSet<(&Path, Sign)>>::new(),
+        BTreeSet::new(),
+        BTreeSet::new(),
+    );
     for (directory, sign) in &facts.signs {
         match home(directory) {
             Home::Data(top) => drop(data.entry(top).or_default().insert((directory, *sign))),
@@ -206,12 +263,23 @@ fn directories(facts: &Facts, proposal: &mut Proposal) -> Vec<PathBuf> {
             Home::System => {}
         }
     }
-    let logs = |directory: &Path| facts.local.iter().any(|(path, what)| *what == Local::Logs && directory.starts_with(path));
+    let logs = |directory: &Path| {
+        facts
+            .local
+            .iter()
+            .any(|(path, what)| *what == Local::Logs && directory.starts_with(path))
+    };
     let mut found: Vec<PathBuf> = Vec::new();
     for (top, signs) in data {
-        let programs = facts.programs.iter().any(|program| program.starts_with(&top));
-        let written: BTreeSet<&Path> =
-            signs.iter().filter(|(directory, sign)| *sign != Sign::Owned && !logs(directory)).map(|(directory, _)| *directory).collect();
+        let programs = facts
+            .programs
+            .iter()
+            .any(|program| program.starts_with(&top));
+        let written: BTreeSet<&Path> = signs
+            .iter()
+            .filter(|(directory, sign)| *sign != Sign::Owned && !logs(directory))
+            .map(|(directory, _)| *directory)
+            .collect();
         if written.is_empty() && programs {
             proposal.unknown.push(format!(
                 "whether it ever writes in {}, where its programs are: it is not replicated. Install the same version on both servers",
@@ -226,7 +294,10 @@ fn directories(facts: &Facts, proposal: &mut Proposal) -> Vec<PathBuf> {
         }
     }
     if !local.is_empty() {
-        proposal.why.push(format!("Each server keeps its own {}: logs, caches, what a boot clears.", list(&local)));
+        proposal.why.push(format!(
+            "Each server keeps its own {}: logs, caches, what a boot clears.",
+            list(&local)
+        ));
     }
     if !system.is_empty() {
         proposal.unknown.push(format!(
@@ -236,19 +307,37 @@ fn directories(facts: &Facts, proposal: &mut Proposal) -> Vec<PathBuf> {
     }
     if found.len() > DIRECTORIES {
         let rest: BTreeSet<&Path> = found[DIRECTORIES..].iter().map(PathBuf::as_path).collect();
-        proposal.unknown.push(format!("how to replicate {}: a module has at most {DIRECTORIES} directories", list(&rest)));
+        proposal.unknown.push(format!(
+            "how to replicate {}: a module has at most {DIRECTORIES} directories",
+            list(&rest)
+        ));
         found.truncate(DIRECTORIES);
     }
     found
 }
 
 /// Of a folder with programs, the one folder that is written if there is just one, else all of it.
-fn beside_programs(top: &Path, written: &BTreeSet<&Path>, facts: &Facts, proposal: &mut Proposal) -> PathBuf {
-    let below = |directory: &Path| directory.strip_prefix(top).ok().and_then(|rest| rest.components().next()).map(|first| top.join(first));
-    let folders: BTreeSet<Option<PathBuf>> = written.iter().map(|directory| below(directory)).collect();
+fn beside_programs(
+    top: &Path,
+    written: &BTreeSet<&Path>,
+    facts: &Facts,
+    proposal: &mut Proposal,
+) -> PathBuf {
+    let below = |directory: &Path| {
+        directory
+            .strip_prefix(top)
+            .ok()
+            .and_then(|rest| rest.components().next())
+            .map(|first| top.join(first))
+    };
+    let folders: BTreeSet<Option<PathBuf>> =
+        written.iter().map(|directory| below(directory)).collect();
     let shown = top.display();
     if let [Some(folder)] = folders.iter().collect::<Vec<_>>()[..]
-        && !facts.programs.iter().any(|program| program.starts_with(folder))
+        && !facts
+            .programs
+            .iter()
+            .any(|program| program.starts_with(folder))
     {
         proposal.unknown.push(format!(
             "whether it writes in {shown} beside {}, which alone is replicated: if it keeps settings there, take all of it: \
@@ -265,32 +354,64 @@ fn beside_programs(top: &Path, written: &BTreeSet<&Path>, facts: &Facts, proposa
 }
 
 fn list(paths: &BTreeSet<&Path>) -> String {
-    paths.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(", ")
+    paths
+        .iter()
+        .map(|path| path.display().to_string())
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 fn replicate(facts: &Facts, directories: &[PathBuf], proposal: &mut Proposal) {
     let mut clear = Vec::new();
     for (place, directory) in directories.iter().enumerate() {
         let mut excluded = Vec::new();
-        for (path, what) in facts.local.iter().filter(|(path, _)| path.starts_with(directory) && path != directory) {
-            let Some(pattern) = path.strip_prefix(directory).ok().and_then(pattern) else { continue };
-            excluded.push(if *what == Local::Logs { format!("{pattern}/**") } else { pattern });
+        for (path, what) in facts
+            .local
+            .iter()
+            .filter(|(path, _)| path.starts_with(directory) && path != directory)
+        {
+            let Some(pattern) = path.strip_prefix(directory).ok().and_then(pattern) else {
+                continue;
+            };
+            excluded.push(if *what == Local::Logs {
+                format!("{pattern}/**")
+            } else {
+                pattern
+            });
             // What a crash leaves keeps some applications from starting.
             if *what != Local::Logs && !path.to_string_lossy().contains(' ') {
                 clear.push(path.display().to_string());
             }
         }
-        let signs: BTreeSet<Sign> = facts.signs.iter().filter(|(path, _)| path.starts_with(directory)).map(|(_, sign)| *sign).collect();
+        let signs: BTreeSet<Sign> = facts
+            .signs
+            .iter()
+            .filter(|(path, _)| path.starts_with(directory))
+            .map(|(_, sign)| *sign)
+            .collect();
         let reasons: Vec<&str> = signs.iter().map(|sign| words(*sign)).collect();
-        let reasons = if reasons.is_empty() { "you named it".to_owned() } else { reasons.join(", ") };
+        let reasons = if reasons.is_empty() {
+            "you named it".to_owned()
+        } else {
+            reasons.join(", ")
+        };
         let shown = directory.display();
-        proposal.why.push(format!("{shown} is replicated: {reasons}."));
+        proposal
+            .why
+            .push(format!("{shown} is replicated: {reasons}."));
         if !excluded.is_empty() {
-            proposal.why.push(format!("Each server keeps its own {} in there: logs, PID files, sockets.", excluded.join(", ")));
+            proposal.why.push(format!(
+                "Each server keeps its own {} in there: logs, PID files, sockets.",
+                excluded.join(", ")
+            ));
         }
         if place == 0 {
-            proposal.values.insert("directory".into(), shown.to_string());
-            proposal.values.insert("exclude".into(), joined(excluded, ","));
+            proposal
+                .values
+                .insert("directory".into(), shown.to_string());
+            proposal
+                .values
+                .insert("exclude".into(), joined(excluded, ","));
         } else {
             let name = shown.to_string().trim_matches('/').replace('/', "-");
             let exclude: Vec<String> = excluded.iter().map(|pattern| quoted(pattern)).collect();
@@ -321,13 +442,18 @@ fn joined(items: Vec<String>, between: &str) -> String {
         left = left.saturating_sub(item.len() + between.len());
         left > 0
     };
-    items.into_iter().take_while(fits).collect::<Vec<_>>().join(between)
+    items
+        .into_iter()
+        .take_while(fits)
+        .collect::<Vec<_>>()
+        .join(between)
 }
 
 /// A path as a pattern that only it matches; none where it has signs that mean something in one, or in a list.
 fn pattern(path: &Path) -> Option<String> {
     let text = path.to_str()?;
-    (!text.contains(['*', '?', '[', ']', '{', '}', '\\', '!', ',', '"'])).then(|| format!("/{text}"))
+    (!text.contains(['*', '?', '[', ']', '{', '}', '\\', '!', ',', '"']))
+        .then(|| format!("/{text}"))
 }
 
 /// As a string of TOML. There are no control characters in it.
@@ -337,7 +463,11 @@ fn quoted(text: &str) -> String {
 
 /// A check for each port. One of them decides over the application: it is known when that listens, since a start waits for it.
 fn ports(facts: &Facts, proposal: &mut Proposal) {
-    let passing = |port: &Port| facts.passing.is_some_and(|(first, last)| (first..=last).contains(&port.number));
+    let passing = |port: &Port| {
+        facts
+            .passing
+            .is_some_and(|(first, last)| (first..=last).contains(&port.number))
+    };
     for port in &facts.ports {
         let number = port.number;
         match port.reach {
@@ -357,12 +487,18 @@ fn ports(facts: &Facts, proposal: &mut Proposal) {
                     "\n[[check]]\nname = \"port-{number}\"\nkind = \"tcp\"\naddress = \"127.0.0.1:{number}\"\n\
                      interval = \"5s\"\ntimeout = \"3s\"\nfall = 2\non_failure = \"log\"\n"
                 );
-                proposal.why.push(format!("Port {number} is looked at, and only told when nobody answers there."));
+                proposal.why.push(format!(
+                    "Port {number} is looked at, and only told when nobody answers there."
+                ));
             }
             Reach::Else => {}
         }
         if port.reach != Reach::All && !passing(port) {
-            let open = if port.reach == Reach::Machine { "to this machine only" } else { "at one address of this machine only" };
+            let open = if port.reach == Reach::Machine {
+                "to this machine only"
+            } else {
+                "at one address of this machine only"
+            };
             proposal.unknown.push(format!(
                 "whether clients need port {number}: it is open {open}. Let the application listen \
                  on all, on both servers, and they reach it at the address that moves"
@@ -380,23 +516,30 @@ const BEHIND: Duration = Duration::from_secs(10);
 
 fn times(unit: &Unit, proposal: &mut Proposal) {
     let start = unit.time("TimeoutStartUSec").unwrap_or(START).max(START);
-    let stop = unit.time("TimeoutStopUSec").map_or(LONG, |time| time + BEHIND);
-    let mut set = |key: &str, time: Duration| proposal.values.insert(key.into(), format!("{}s", time.as_secs().max(1)));
+    let stop = unit
+        .time("TimeoutStopUSec")
+        .map_or(LONG, |time| time + BEHIND);
+    let mut set = |key: &str, time: Duration| {
+        proposal
+            .values
+            .insert(key.into(), format!("{}s", time.as_secs().max(1)))
+    };
     set("start_timeout", start);
     set("stop_timeout", stop);
     let why = match unit.time("TimeoutStopUSec") {
         Some(_) => "as long as systemd gives it, and a little more",
         None => "systemd gives it as long as it likes, and a failover should not wait for ever",
     };
-    proposal.why.push(format!("It may take {} s to stop: {why}.", stop.as_secs()));
+    proposal
+        .why
+        .push(format!("It may take {} s to stop: {why}.", stop.as_secs()));
 }
 
 /// What is not replicated and has to be there on the other server.
 fn alike(facts: &Facts, directories: &[PathBuf], proposal: &mut Proposal) {
     let (unit, user) = (&facts.unit, facts.user());
     if unit.get("DynamicUser") == "yes" {
-        let user =
-            "whether its user has the same number on both servers: systemd makes him at each start (`systemctl show -p UID` says it)";
+        let user = "whether its user has the same number on both servers: systemd makes him at each start (`systemctl show -p UID` says it)";
         proposal.unknown.push(user.into());
     } else {
         proposal.values.insert("user".into(), user.to_owned());
@@ -406,11 +549,23 @@ fn alike(facts: &Facts, directories: &[PathBuf], proposal: &mut Proposal) {
                 .push(format!("It runs as user {user}: both servers need it, with the same number. `understudy status` says if not."));
         }
     }
-    let files = facts.settings.iter().filter(|file| !directories.iter().any(|directory| file.starts_with(directory)));
-    let files: Vec<String> = files.map(|file| file.display().to_string()).filter(|file| !file.contains([' ', '*', '?', '['])).collect();
+    let files = facts.settings.iter().filter(|file| {
+        !directories
+            .iter()
+            .any(|directory| file.starts_with(directory))
+    });
+    let files: Vec<String> = files
+        .map(|file| file.display().to_string())
+        .filter(|file| !file.contains([' ', '*', '?', '[']))
+        .collect();
     if !files.is_empty() {
-        proposal.why.push(format!("Both servers need the same {}: `understudy status` says if they differ.", files.join(", ")));
-        proposal.values.insert("alike_files".into(), joined(files, " "));
+        proposal.why.push(format!(
+            "Both servers need the same {}: `understudy status` says if they differ.",
+            files.join(", ")
+        ));
+        proposal
+            .values
+            .insert("alike_files".into(), joined(files, " "));
     }
 }
 
@@ -419,11 +574,20 @@ fn neighbours(unit: &Unit, proposal: &mut Proposal) {
     let triggers = unit.units(&["TriggeredBy"]);
     if !triggers.is_empty() {
         let all = triggers.iter().cloned().collect::<Vec<_>>().join(" ");
-        proposal.why.push(format!("{all} can start it at any time, so the module starts and stops that as well."));
+        proposal.why.push(format!(
+            "{all} can start it at any time, so the module starts and stops that as well."
+        ));
         proposal.values.insert("triggers".into(), all);
     }
-    proposal.units = triggers.iter().cloned().chain([unit.name().to_owned()]).collect();
-    for needed in unit.units(&["Requires", "BindsTo", "Wants"]).difference(&triggers) {
+    proposal.units = triggers
+        .iter()
+        .cloned()
+        .chain([unit.name().to_owned()])
+        .collect();
+    for needed in unit
+        .units(&["Requires", "BindsTo", "Wants"])
+        .difference(&triggers)
+    {
         proposal.unknown.push(format!(
             "what {needed} keeps, which it needs: run that on both servers. If it has data (a database), it has to be a module, too, named in \
              depends_on"
@@ -452,8 +616,16 @@ const KNOWN: [(&str, &str); 10] = [
 ];
 
 fn unknown(facts: &Facts, proposal: &mut Proposal) {
-    let names: BTreeSet<&str> = facts.programs.iter().filter_map(|program| program.file_name()?.to_str()).collect();
-    let known: BTreeSet<&str> = KNOWN.iter().filter(|(program, _)| names.contains(program)).map(|(_, template)| *template).collect();
+    let names: BTreeSet<&str> = facts
+        .programs
+        .iter()
+        .filter_map(|program| program.file_name()?.to_str())
+        .collect();
+    let known: BTreeSet<&str> = KNOWN
+        .iter()
+        .filter(|(program, _)| names.contains(program))
+        .map(|(_, template)| *template)
+        .collect();
     for template in known {
         proposal
             .unknown

@@ -112,7 +112,10 @@ pub struct Newest {
     pub status: Option<Arc<status::ClusterStatus>>,
 }
 
-fn shared<S: serde::Serializer>(status: &Option<Arc<status::ClusterStatus>>, to: S) -> Result<S::Ok, S::Error> {
+fn shared<S: serde::Serializer>(
+    status: &Option<Arc<status::ClusterStatus>>,
+    to: S,
+) -> Result<S::Ok, S::Error> {
     status.as_deref().serialize(to)
 }
 

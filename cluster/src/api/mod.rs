@@ -167,14 +167,20 @@ impl Request {
     /// The node that has to answer it, where one is named.
     pub fn node(&self) -> Option<&str> {
         match self {
-            Request::Log(Log { node, .. }) | Request::PutBack { node, .. } | Request::Support { node } => node.as_deref(),
+            Request::Log(Log { node, .. })
+            | Request::PutBack { node, .. }
+            | Request::Support { node } => node.as_deref(),
             _ => None,
         }
     }
 
     /// As it is said: `start`.
     pub fn verb(&self) -> String {
-        serde_json::json!(self)["verb"].as_str().unwrap_or_default().trim_end_matches("-all").to_owned()
+        serde_json::json!(self)["verb"]
+            .as_str()
+            .unwrap_or_default()
+            .trim_end_matches("-all")
+            .to_owned()
     }
 }
 
@@ -483,14 +489,35 @@ mod tests {
     /// Daemons of the version before write them like that.
     #[test]
     fn requests_are_the_lines_they_were() {
-        let order = Order { module: "pg".into(), node: Some("a".into()), accept: Some(Accept::First), ..Order::default() };
+        let order = Order {
+            module: "pg".into(),
+            node: Some("a".into()),
+            accept: Some(Accept::First),
+            ..Order::default()
+        };
         let said = json!(Request::Promote(order));
-        assert_eq!((&said["verb"], &said["args"]["module"], &said["args"]["accept"]), (&json!("promote"), &json!("pg"), &json!("first")));
+        assert_eq!(
+            (
+                &said["verb"],
+                &said["args"]["module"],
+                &said["args"]["accept"]
+            ),
+            (&json!("promote"), &json!("pg"), &json!("first"))
+        );
         let asked = json!({ "schema": 1, "verb": "engine", "args": { "module": "pg", "node": null, "directory": null, "verb": "sync", "args": null } });
-        let Request::Engine(to) = fsrepl::node::control::parse(asked).unwrap() else { panic!("a question to an engine") };
-        assert_eq!((to.module.as_str(), to.request), ("pg", engine::Request::Sync {}));
-        assert_eq!(fsrepl::node::control::parse::<Request>(json!({ "verb": "ping" })).unwrap(), Request::Ping {});
-        let unknown = fsrepl::node::control::parse::<Request>(json!({ "verb": "fly", "args": {} })).unwrap_err();
+        let Request::Engine(to) = fsrepl::node::control::parse(asked).unwrap() else {
+            panic!("a question to an engine")
+        };
+        assert_eq!(
+            (to.module.as_str(), to.request),
+            ("pg", engine::Request::Sync {})
+        );
+        assert_eq!(
+            fsrepl::node::control::parse::<Request>(json!({ "verb": "ping" })).unwrap(),
+            Request::Ping {}
+        );
+        let unknown = fsrepl::node::control::parse::<Request>(json!({ "verb": "fly", "args": {} }))
+            .unwrap_err();
         assert!(unknown.to_string().contains("fly"), "{unknown}");
     }
 }

@@ -14,7 +14,9 @@ use uuid::Uuid;
 use vip::farm::FarmStatus;
 
 /// How bad. The order counts: the worst is the greatest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum Level {
     /// As it should be.
@@ -52,8 +54,11 @@ pub struct Verdict {
 
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let said: Vec<&str> =
-            [&self.what, &self.lost, &self.todo].into_iter().map(String::as_str).filter(|text| !text.is_empty()).collect();
+        let said: Vec<&str> = [&self.what, &self.lost, &self.todo]
+            .into_iter()
+            .map(String::as_str)
+            .filter(|text| !text.is_empty())
+            .collect();
         f.write_str(&said.join(" "))
     }
 }
@@ -287,12 +292,19 @@ impl CanFailOver {
 
     /// Not now.
     pub fn no(reason: &str, code: &str) -> CanFailOver {
-        CanFailOver { now: false, reason: reason.to_owned(), reason_code: code.to_owned() }
+        CanFailOver {
+            now: false,
+            reason: reason.to_owned(),
+            reason_code: code.to_owned(),
+        }
     }
 
     /// At once.
     pub fn yes(reason: &str, code: &str) -> CanFailOver {
-        CanFailOver { now: true, ..CanFailOver::no(reason, code) }
+        CanFailOver {
+            now: true,
+            ..CanFailOver::no(reason, code)
+        }
     }
 }
 
@@ -325,7 +337,9 @@ pub struct CheckStatus {
     pub node: Option<String>,
 }
 
-fn none_is_empty<'de, D: Deserializer<'de>, T: Deserialize<'de>>(value: D) -> Result<Vec<T>, D::Error> {
+fn none_is_empty<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    value: D,
+) -> Result<Vec<T>, D::Error> {
     Ok(Option::deserialize(value)?.unwrap_or_default())
 }
 
@@ -333,7 +347,10 @@ impl ClusterStatus {
     /// An engine of one of the modules: it is named after the module, of several directories with the directory's name behind
     /// a colon. The daemon speaks for them.
     pub fn owns(&self, engine: &str) -> bool {
-        engine.split(':').next().is_some_and(|name| self.module(name).is_some())
+        engine
+            .split(':')
+            .next()
+            .is_some_and(|name| self.module(name).is_some())
     }
 
     /// A module by its name.
@@ -360,7 +377,11 @@ impl ModuleStatus {
 
     /// Nobody has a copy yet: the good side is still to be named.
     pub fn is_new(&self) -> bool {
-        self.is_mirror() && self.nodes.iter().all(|on| on.data.as_deref().is_none_or(str::is_empty))
+        self.is_mirror()
+            && self
+                .nodes
+                .iter()
+                .all(|on| on.data.as_deref().is_none_or(str::is_empty))
     }
 
     /// The replicas of a mirror, or the servers of a farm.
@@ -387,7 +408,12 @@ impl OnNode {
 
     /// It stopped by itself: no operator wanted that.
     pub fn gave_up(&self) -> bool {
-        self.reachable && self.state == "STOP" && matches!(self.reason_code.as_str(), "gave_up" | "exhausted" | "check_stop")
+        self.reachable
+            && self.state == "STOP"
+            && matches!(
+                self.reason_code.as_str(),
+                "gave_up" | "exhausted" | "check_stop"
+            )
     }
 
     /// The application can be used there.

@@ -11,7 +11,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// How bad a finding is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// Worth knowing.
@@ -43,7 +45,11 @@ impl fmt::Display for ConfigFinding {
             Severity::Error => "error",
         };
         write!(f, "{severity}: {}: {}", self.subject, self.text)?;
-        if self.cure.is_empty() { Ok(()) } else { write!(f, "; {}", self.cure) }
+        if self.cure.is_empty() {
+            Ok(())
+        } else {
+            write!(f, "; {}", self.cure)
+        }
     }
 }
 
@@ -54,8 +60,18 @@ pub(super) struct ConfigFindings<'a> {
 }
 
 impl ConfigFindings<'_> {
-    pub(super) fn add(&mut self, severity: Severity, text: impl Into<String>, cure: impl Into<String>) {
-        self.all.push(ConfigFinding { severity, subject: self.subject.clone(), text: text.into(), cure: cure.into() });
+    pub(super) fn add(
+        &mut self,
+        severity: Severity,
+        text: impl Into<String>,
+        cure: impl Into<String>,
+    ) {
+        self.all.push(ConfigFinding {
+            severity,
+            subject: self.subject.clone(),
+            text: text.into(),
+            cure: cure.into(),
+        });
     }
 
     fn error(&mut self, text: impl Into<String>, cure: impl Into<String>) {
@@ -65,30 +81,53 @@ impl ConfigFindings<'_> {
 
 /// The nodes whose addresses this machine has: one on a machine that runs one node.
 pub fn nodes_here(cluster: &Cluster) -> Vec<&NodeConfig> {
-    cluster.nodes.iter().filter(|node| node.networks.iter().any(|network| system::is_local(network.bind))).collect()
+    cluster
+        .nodes
+        .iter()
+        .filter(|node| {
+            node.networks
+                .iter()
+                .any(|network| system::is_local(network.bind))
+        })
+        .collect()
 }
 
 /// Length of the prefix of the network that the address is in, if this machine is in it.
 pub fn prefix_of(address: IpAddr) -> Option<u8> {
-    system::interfaces().iter().filter(|interface| interface.reaches(address)).map(|interface| interface.prefix).max()
+    system::interfaces()
+        .iter()
+        .filter(|interface| interface.reaches(address))
+        .map(|interface| interface.prefix)
+        .max()
 }
 
 /// What is wrong on this machine, being `node`, with the cluster and the modules that run here. Reads and binds; changes
 /// nothing. Directories that a running engine has mounted count as sound: it has looked at them.
 pub fn check_local(cluster: &Cluster, modules: &[Module], node: &NodeConfig) -> Vec<ConfigFinding> {
     let mut all = Vec::new();
-    let mut findings = ConfigFindings { subject: format!("node {}", node.name), all: &mut all };
+    let mut findings = ConfigFindings {
+        subject: format!("node {}", node.name),
+        all: &mut all,
+    };
     keys(cluster, &mut findings);
     addresses(cluster, node, &mut findings);
     commands(cluster, &mut findings);
-    all.extend(modules.iter().filter(|module| module.nodes.contains(&node.id)).flat_map(check_module));
+    all.extend(
+        modules
+            .iter()
+            .filter(|module| module.nodes.contains(&node.id))
+            .flat_map(check_module),
+    );
     all
 }
 
 /// The same of one module that runs here.
 pub fn check_module(module: &Module) -> Vec<ConfigFinding> {
     let mut all = Vec::new();
-    let mut findings = ConfigFindings { subject: format!("module {}", module.name), all: &mut all };
+    let mut findings = ConfigFindings {
+        subject: format!("module {}", module.name),
+        all: &mut all,
+    };
     directories(module, &mut findings);
     virtual_ips(module, &system::interfaces(), &mut findings);
     application(module, &mut findings);
@@ -97,13 +136,22 @@ pub fn check_module(module: &Module) -> Vec<ConfigFinding> {
 
 fn keys(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
     if let Err(error) = KeyRing::load(&cluster.key_file) {
-        findings.error(error.to_string(), "make it with `understudy keygen`, or copy it from another node");
+        findings.error(
+            error.to_string(),
+            "make it with `understudy keygen`, or copy it from another node",
+        );
     }
     if let Some(Quorum::Witness { key_file, .. }) = &cluster.quorum {
         if let Err(error) = KeyRing::load(key_file) {
-            findings.error(error.to_string(), "copy the key file that the witness has for this cluster");
+            findings.error(
+                error.to_string(),
+                "copy the key file that the witness has for this cluster",
+            );
         } else if KeyRing::load(key_file).ok() == KeyRing::load(&cluster.key_file).ok() {
-            findings.error("the witness has the key of the cluster", "make it one of its own: it may vote and nothing else");
+            findings.error(
+                "the witness has the key of the cluster",
+                "make it one of its own: it may vote and nothing else",
+            );
         }
     }
     if let Some(Quorum::Etcd(etcd)) = &cluster.quorum {
@@ -117,7 +165,12 @@ fn keys(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
         }
     }
     if let Some(tls) = &cluster.http.tls {
-        files([&tls.certificate, &tls.key, &tls.token_file].into_iter(), [&tls.key, &tls.token_file].into_iter(), "[http]", findings);
+        files(
+            [&tls.certificate, &tls.key, &tls.token_file].into_iter(),
+            [&tls.key, &tls.token_file].into_iter(),
+            "[http]",
+            findings,
+        );
     }
 }
 
@@ -129,12 +182,18 @@ fn files<'a>(
 ) {
     for file in all {
         if let Err(error) = std::fs::File::open(file) {
-            findings.error(format!("cannot read {} ({error})", file.display()), format!("put it there, or correct {table}"));
+            findings.error(
+                format!("cannot read {} ({error})", file.display()),
+                format!("put it there, or correct {table}"),
+            );
         }
     }
     for file in secret {
         if std::fs::metadata(file).is_ok_and(|metadata| metadata.mode() & 0o077 != 0) {
-            findings.error(format!("{} can be read by others", file.display()), format!("chmod 600 {}", file.display()));
+            findings.error(
+                format!("{} can be read by others", file.display()),
+                format!("chmod 600 {}", file.display()),
+            );
         }
     }
 }
@@ -149,12 +208,21 @@ fn addresses(cluster: &Cluster, node: &NodeConfig, findings: &mut ConfigFindings
             continue;
         }
         let ports = cluster.ports;
-        let mut wanted = vec![(false, ports.control, "control"), (false, ports.http, "http")];
+        let mut wanted = vec![
+            (false, ports.control, "control"),
+            (false, ports.http, "http"),
+        ];
         wanted.extend((ports.console != 0).then_some((false, ports.console, "console")));
         if network.heartbeat {
             wanted.push((true, ports.heartbeat, "heartbeat"));
         }
-        wanted.extend(cluster.http.tls.as_ref().map(|tls| (false, tls.port, "http.tls_port")));
+        wanted.extend(
+            cluster
+                .http
+                .tls
+                .as_ref()
+                .map(|tls| (false, tls.port, "http.tls_port")),
+        );
         for (udp, port, key) in wanted {
             port_is_free((network.bind, port), udp, key, findings);
         }
@@ -163,7 +231,9 @@ fn addresses(cluster: &Cluster, node: &NodeConfig, findings: &mut ConfigFindings
 
 /// Free, or held by a daemon of ours.
 fn port_is_free(at: (IpAddr, u16), udp: bool, key: &str, findings: &mut ConfigFindings<'_>) {
-    let Held::By(holder) = system::port(at.into(), udp) else { return };
+    let Held::By(holder) = system::port(at.into(), udp) else {
+        return;
+    };
     let protocol = if udp { "UDP" } else { "TCP" };
     let holder = match holder.as_deref() {
         Some("understudy") => return,
@@ -177,17 +247,29 @@ fn port_is_free(at: (IpAddr, u16), udp: bool, key: &str, findings: &mut ConfigFi
 }
 
 fn commands(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
-    let fence = cluster.fence.as_ref().map(|fence| ("fence", &fence.command));
-    let notify = cluster.notify.command.as_ref().map(|command| ("notify", command));
+    let fence = cluster
+        .fence
+        .as_ref()
+        .map(|fence| ("fence", &fence.command));
+    let notify = cluster
+        .notify
+        .command
+        .as_ref()
+        .map(|command| ("notify", command));
     for (table, command) in fence.into_iter().chain(notify) {
         program(command, &format!("[{table}]"), findings);
     }
 }
 
 fn program(command: &[String], place: &str, findings: &mut ConfigFindings<'_>) {
-    let Some(program) = command.first() else { return };
+    let Some(program) = command.first() else {
+        return;
+    };
     if let Some(why) = system::not_executable(Path::new(program)) {
-        findings.error(format!("the program of {place}, {program}, {why}"), "install it, or correct the path");
+        findings.error(
+            format!("the program of {place}, {program}, {why}"),
+            "install it, or correct the path",
+        );
     }
 }
 
@@ -208,12 +290,17 @@ fn directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
         Ok(metadata) if metadata.is_dir() => metadata,
         Ok(_) => return findings.error(format!("{shown} is no directory"), "name a directory"),
         Err(error) => {
-            return findings.error(format!("{shown} cannot be used ({error})"), "create it, with the owner that the application needs");
+            return findings.error(
+                format!("{shown} cannot be used ({error})"),
+                "create it, with the owner that the application needs",
+            );
         }
     };
     if let Some(kind) = kind.filter(|kind| system::is_unsuited(kind)) {
         findings.error(
-            format!("{shown} is on a file system of type {kind}, which has no lasting handles of files"),
+            format!(
+                "{shown} is on a file system of type {kind}, which has no lasting handles of files"
+            ),
             "use a directory on a local file system such as ext4, xfs or btrfs",
         );
     } else if let Err(error) = handle(directory) {
@@ -224,14 +311,20 @@ fn directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
     }
     if system::user(metadata.uid()).is_none() {
         findings.error(
-            format!("the owner of {shown}, number {}, is no user of this machine", metadata.uid()),
+            format!(
+                "the owner of {shown}, number {}, is no user of this machine",
+                metadata.uid()
+            ),
             "create the user with this number, or change the owner",
         );
     }
     if system::group(metadata.gid()).is_none() {
         findings.add(
             Severity::Warning,
-            format!("the group of {shown}, number {}, is none of this machine", metadata.gid()),
+            format!(
+                "the group of {shown}, number {}, is none of this machine",
+                metadata.gid()
+            ),
             "create the group with this number, or change it",
         );
     }
@@ -239,7 +332,9 @@ fn directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
 
 fn handle(directory: &Path) -> std::io::Result<()> {
     let directory = std::fs::File::open(directory)?;
-    fsrepl::sys::name_to_handle(directory.as_fd(), c"").map(drop).map_err(std::io::Error::from)
+    fsrepl::sys::name_to_handle(directory.as_fd(), c"")
+        .map(drop)
+        .map_err(std::io::Error::from)
 }
 
 fn virtual_ips(module: &Module, interfaces: &[Interface], findings: &mut ConfigFindings<'_>) {
@@ -263,23 +358,40 @@ fn virtual_ips(module: &Module, interfaces: &[Interface], findings: &mut ConfigF
 
 fn executable(script: &Path, findings: &mut ConfigFindings<'_>) {
     if let Some(why) = system::not_executable(script) {
-        findings.error(format!("{} {why}", script.display()), format!("chmod 755 {}", script.display()));
+        findings.error(
+            format!("{} {why}", script.display()),
+            format!("chmod 755 {}", script.display()),
+        );
     }
 }
 
-fn by_subnet(address: IpAddr, prefix: u8, interfaces: &[Interface], findings: &mut ConfigFindings<'_>) {
-    let mut names: Vec<&str> = interfaces.iter().filter(|known| known.reaches(address)).map(|known| known.name.as_str()).collect();
+fn by_subnet(
+    address: IpAddr,
+    prefix: u8,
+    interfaces: &[Interface],
+    findings: &mut ConfigFindings<'_>,
+) {
+    let mut names: Vec<&str> = interfaces
+        .iter()
+        .filter(|known| known.reaches(address))
+        .map(|known| known.name.as_str())
+        .collect();
     names.sort_unstable();
     names.dedup();
     match names.as_slice() {
         [] => findings.error(
-            format!("no interface of this machine is in the network of the address {address}/{prefix}"),
+            format!(
+                "no interface of this machine is in the network of the address {address}/{prefix}"
+            ),
             "correct the address, or name its interface",
         ),
         [_] => {}
         several => findings.add(
             Severity::Warning,
-            format!("several interfaces are in the network of the address {address}/{prefix}: {}", several.join(", ")),
+            format!(
+                "several interfaces are in the network of the address {address}/{prefix}: {}",
+                several.join(", ")
+            ),
             "name the one that clients use",
         ),
     }
@@ -291,7 +403,11 @@ fn application(module: &Module, findings: &mut ConfigFindings<'_>) {
         super::CheckKind::Unit { unit } => Some(unit),
         _ => None,
     });
-    let launched = match module.application.as_ref().map(|application| &application.launch) {
+    let launched = match module
+        .application
+        .as_ref()
+        .map(|application| &application.launch)
+    {
         Some(Launch::Unit(unit)) => Some(unit),
         Some(Launch::Run(command)) => {
             program(command, "[application] run", findings);
@@ -307,7 +423,10 @@ fn application(module: &Module, findings: &mut ConfigFindings<'_>) {
     };
     for unit in launched.into_iter().chain(units) {
         if !systemd {
-            findings.error(format!("the unit {unit} needs systemd, which does not run here"), "use scripts or `run` in its place");
+            findings.error(
+                format!("the unit {unit} needs systemd, which does not run here"),
+                "use scripts or `run` in its place",
+            );
         }
     }
 }

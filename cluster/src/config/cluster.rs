@@ -94,12 +94,18 @@ pub struct Etcd {
 impl Etcd {
     /// What nobody else may read.
     pub fn secrets(&self) -> impl Iterator<Item = &PathBuf> {
-        self.identity.iter().map(|(_, key)| key).chain(self.login.iter().map(|(_, password)| password))
+        self.identity
+            .iter()
+            .map(|(_, key)| key)
+            .chain(self.login.iter().map(|(_, password)| password))
     }
 
     /// Every file that a node needs for it.
     pub fn files(&self) -> impl Iterator<Item = &PathBuf> {
-        self.ca.iter().chain(self.identity.iter().map(|(certificate, _)| certificate)).chain(self.secrets())
+        self.ca
+            .iter()
+            .chain(self.identity.iter().map(|(certificate, _)| certificate))
+            .chain(self.secrets())
     }
 }
 
@@ -125,7 +131,11 @@ impl Quorum {
 
     /// For sentences.
     pub fn words(&self) -> &'static str {
-        if let Quorum::Etcd(_) = self { "etcd" } else { self.kind().words() }
+        if let Quorum::Etcd(_) = self {
+            "etcd"
+        } else {
+            self.kind().words()
+        }
     }
 }
 
@@ -144,7 +154,12 @@ pub struct Ports {
 
 impl Default for Ports {
     fn default() -> Ports {
-        Ports { heartbeat: 7400, control: 7400, http: 7480, console: 7482 }
+        Ports {
+            heartbeat: 7400,
+            control: 7400,
+            http: 7480,
+            console: 7482,
+        }
     }
 }
 
@@ -204,7 +219,11 @@ pub struct Smtp {
 impl NodeConfig {
     /// Where it listens on this port.
     pub fn binds(&self, port: u16) -> Vec<SocketAddr> {
-        let mut binds: Vec<_> = self.networks.iter().map(|network| SocketAddr::new(network.bind, port)).collect();
+        let mut binds: Vec<_> = self
+            .networks
+            .iter()
+            .map(|network| SocketAddr::new(network.bind, port))
+            .collect();
         binds.sort_unstable();
         binds.dedup();
         binds
@@ -219,11 +238,15 @@ impl Cluster {
 
     /// Its name, for sentences.
     pub fn name_of(&self, id: NodeId) -> &str {
-        self.nodes.get(usize::from(id.0)).map_or("?", |node| &node.name)
+        self.nodes
+            .get(usize::from(id.0))
+            .map_or("?", |node| &node.name)
     }
 
     /// Which server of its name it is here; 0: the first one.
     pub fn serial_of(&self, id: NodeId) -> u32 {
-        self.nodes.get(usize::from(id.0)).map_or(0, |node| node.serial)
+        self.nodes
+            .get(usize::from(id.0))
+            .map_or(0, |node| node.serial)
     }
 }

@@ -46,10 +46,19 @@ pub struct Owner {
 }
 
 /// The facts of this machine. `node` is its name, `version` that of the program.
-pub fn facts_for_compare(cluster: &Cluster, modules: &[Module], node: &str, version: &str) -> NodeFacts {
+pub fn facts_for_compare(
+    cluster: &Cluster,
+    modules: &[Module],
+    node: &str,
+    version: &str,
+) -> NodeFacts {
     let here = cluster.node(node).map(|node| node.id);
-    let ours = modules.iter().filter(|module| here.is_some_and(|id| module.nodes.contains(&id)));
-    let directories = ours.flat_map(|module| &module.replicate).map(|replicate| replicate.directory.as_path());
+    let ours = modules
+        .iter()
+        .filter(|module| here.is_some_and(|id| module.nodes.contains(&id)));
+    let directories = ours
+        .flat_map(|module| &module.replicate)
+        .map(|replicate| replicate.directory.as_path());
     let table = |file: &str| {
         let text = std::fs::read_to_string(file).unwrap_or_default();
         system::accounts(&text).take(limits::ACCOUNTS).collect()
@@ -58,18 +67,28 @@ pub fn facts_for_compare(cluster: &Cluster, modules: &[Module], node: &str, vers
         node: node.into(),
         version: version.into(),
         cluster: cluster.digest.clone(),
-        modules: modules.iter().map(|module| (module.name.clone(), module.digest.clone())).collect(),
+        modules: modules
+            .iter()
+            .map(|module| (module.name.clone(), module.digest.clone()))
+            .collect(),
         owners: directories.filter_map(owner).collect(),
         users: table("/etc/passwd"),
         groups: table("/etc/group"),
-        clock: SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64),
+        clock: SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .map_or(0, |since| since.as_millis() as u64),
     }
 }
 
 fn owner(directory: &Path) -> Option<(String, Owner)> {
     let metadata = std::fs::metadata(directory).ok()?;
     let (uid, gid) = (metadata.uid(), metadata.gid());
-    let owner = Owner { uid, user: system::user(uid), gid, group: system::group(gid) };
+    let owner = Owner {
+        uid,
+        user: system::user(uid),
+        gid,
+        group: system::group(gid),
+    };
     Some((directory.display().to_string(), owner))
 }
 
@@ -77,11 +96,17 @@ fn owner(directory: &Path) -> Option<(String, Owner)> {
 pub fn compare(a: &NodeFacts, b: &NodeFacts) -> Vec<ConfigFinding> {
     let mut all = Vec::new();
     files(a, b, &mut all);
-    let mut findings = ConfigFindings { subject: format!("nodes {} and {}", a.node, b.node), all: &mut all };
+    let mut findings = ConfigFindings {
+        subject: format!("nodes {} and {}", a.node, b.node),
+        all: &mut all,
+    };
     if a.version != b.version {
         findings.add(
             Severity::Warning,
-            format!("version {} on {}, {} on {}", a.version, a.node, b.version, b.node),
+            format!(
+                "version {} on {}, {} on {}",
+                a.version, a.node, b.version, b.node
+            ),
             "finish the upgrade: the same version on all nodes",
         );
     }
@@ -102,10 +127,16 @@ pub fn compare(a: &NodeFacts, b: &NodeFacts) -> Vec<ConfigFinding> {
 }
 
 fn files(a: &NodeFacts, b: &NodeFacts, all: &mut Vec<ConfigFinding>) {
-    let cure = "see `understudy config diff`, then `understudy config push` from the node that is right";
+    let cure =
+        "see `understudy config diff`, then `understudy config push` from the node that is right";
     let mut differ = |subject: String, what: &str| {
         let text = format!("{what} {} and {}", a.node, b.node);
-        all.push(ConfigFinding { severity: Severity::Error, subject, text, cure: cure.into() });
+        all.push(ConfigFinding {
+            severity: Severity::Error,
+            subject,
+            text,
+            cure: cure.into(),
+        });
     };
     if a.cluster != b.cluster {
         differ("cluster".into(), "cluster.toml differs between");
@@ -116,9 +147,21 @@ fn files(a: &NodeFacts, b: &NodeFacts, all: &mut Vec<ConfigFinding>) {
         }
     }
     for (with, without) in [(a, b), (b, a)] {
-        for name in with.modules.keys().filter(|name| !without.modules.contains_key(*name)) {
-            let text = format!("it is on {} and not, or not sound, on {}", with.node, without.node);
-            all.push(ConfigFinding { severity: Severity::Error, subject: format!("module {name}"), text, cure: cure.into() });
+        for name in with
+            .modules
+            .keys()
+            .filter(|name| !without.modules.contains_key(*name))
+        {
+            let text = format!(
+                "it is on {} and not, or not sound, on {}",
+                with.node, without.node
+            );
+            all.push(ConfigFinding {
+                severity: Severity::Error,
+                subject: format!("module {name}"),
+                text,
+                cure: cure.into(),
+            });
         }
     }
 }
@@ -126,8 +169,14 @@ fn files(a: &NodeFacts, b: &NodeFacts, all: &mut Vec<ConfigFinding>) {
 /// Data is owned by numbers: whoever owns it on one node must be the same account on the other.
 fn owners(a: &NodeFacts, b: &NodeFacts, findings: &mut ConfigFindings<'_>) {
     for (directory, owner) in &a.owners {
-        let user =
-            Account { word: "user", name: owner.user.as_deref(), id: owner.uid, there: &b.users, add: "useradd -u", change: "usermod -u" };
+        let user = Account {
+            word: "user",
+            name: owner.user.as_deref(),
+            id: owner.uid,
+            there: &b.users,
+            add: "useradd -u",
+            change: "usermod -u",
+        };
         let group = Account {
             word: "group",
             name: owner.group.as_deref(),
@@ -152,11 +201,27 @@ struct Account<'a> {
 }
 
 impl Account<'_> {
-    fn compare(&self, directory: &str, a: &NodeFacts, b: &NodeFacts, findings: &mut ConfigFindings<'_>) {
-        let Account { word, id, add, change, .. } = self;
+    fn compare(
+        &self,
+        directory: &str,
+        a: &NodeFacts,
+        b: &NodeFacts,
+        findings: &mut ConfigFindings<'_>,
+    ) {
+        let Account {
+            word,
+            id,
+            add,
+            change,
+            ..
+        } = self;
         // Without a name here there is nothing to compare; the node's own check says so.
         let Some(name) = self.name else { return };
-        let taken = self.there.iter().find(|(other, number)| *number == id && other.as_str() != name).map(|(other, _)| other);
+        let taken = self
+            .there
+            .iter()
+            .find(|(other, number)| *number == id && other.as_str() != name)
+            .map(|(other, _)| other);
         match (self.there.get(name), taken) {
             (Some(other), _) if other == id => {}
             (Some(other), _) => findings.add(
@@ -181,7 +246,11 @@ impl Account<'_> {
 
     /// Whether the account is in the files of the node that has it.
     fn local(&self, a: &NodeFacts) -> bool {
-        let table = if self.word == "user" { &a.users } else { &a.groups };
+        let table = if self.word == "user" {
+            &a.users
+        } else {
+            &a.groups
+        };
         self.name.is_some_and(|name| table.contains_key(name))
     }
 }

@@ -20,7 +20,9 @@ pub enum EditError {
     #[error("{0}")]
     Unsound(Problem),
     /// The place is written in a way that is not understood here.
-    #[error("cluster.toml has no table [[node]]{0} on lines of its own: write {1} there on every node, then `understudy reload`")]
+    #[error(
+        "cluster.toml has no table [[node]]{0} on lines of its own: write {1} there on every node, then `understudy reload`"
+    )]
     Unwritten(String, String),
 }
 
@@ -32,18 +34,39 @@ fn is_table(line: &str) -> bool {
 
 /// Where the table that begins in line `start` ends.
 fn end(lines: &[&str], start: usize) -> usize {
-    lines.iter().skip(start + 1).position(|line| is_table(line)).map_or(lines.len(), |at| at + start + 1)
+    lines
+        .iter()
+        .skip(start + 1)
+        .position(|line| is_table(line))
+        .map_or(lines.len(), |at| at + start + 1)
 }
 
 /// `text` with this number in the table of `node`.
 fn with_serial(text: &str, node: &str, serial: u32) -> Option<String> {
     let lines: Vec<&str> = text.split_inclusive('\n').collect();
     let mut from = 0;
-    while let Some(start) = lines.iter().skip(from).position(|line| line.trim_start().starts_with("[[node]]")).map(|at| at + from) {
+    while let Some(start) = lines
+        .iter()
+        .skip(from)
+        .position(|line| line.trim_start().starts_with("[[node]]"))
+        .map(|at| at + from)
+    {
         let end = end(&lines, start);
-        let value = |at: usize, key: &str| lines[at].trim_start().strip_prefix(key).and_then(|rest| rest.trim_start().strip_prefix('='));
-        let name = |at: usize| value(at, "name").map(|rest| rest.trim_start().trim_start_matches(['"', '\'']));
-        let ours = |at: &usize| name(*at).is_some_and(|rest| rest.strip_prefix(node).is_some_and(|rest| rest.starts_with(['"', '\''])));
+        let value = |at: usize, key: &str| {
+            lines[at]
+                .trim_start()
+                .strip_prefix(key)
+                .and_then(|rest| rest.trim_start().strip_prefix('='))
+        };
+        let name = |at: usize| {
+            value(at, "name").map(|rest| rest.trim_start().trim_start_matches(['"', '\'']))
+        };
+        let ours = |at: &usize| {
+            name(*at).is_some_and(|rest| {
+                rest.strip_prefix(node)
+                    .is_some_and(|rest| rest.starts_with(['"', '\'']))
+            })
+        };
         if let Some(named) = (start + 1..end).find(ours) {
             let former = (start + 1..end).find(|at| value(*at, "serial").is_some());
             let line = format!("serial = {serial}\n");
@@ -65,11 +88,16 @@ fn with_serial(text: &str, node: &str, serial: u32) -> Option<String> {
 /// `text` with `table` behind the last `[[node]]`, before the comments that belong to what follows.
 fn with_node(text: &str, table: &str) -> Option<String> {
     let lines: Vec<&str> = text.split_inclusive('\n').collect();
-    let start = lines.iter().rposition(|line| line.trim_start().starts_with("[[node]]"))?;
+    let start = lines
+        .iter()
+        .rposition(|line| line.trim_start().starts_with("[[node]]"))?;
     let says = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
     let last = start + lines[start..end(&lines, start)].iter().rposition(says)?;
     let (before, after) = (lines[..=last].concat(), lines[last + 1..].concat());
-    Some(format!("{}\n\n{table}{after}", before.trim_end_matches('\n')))
+    Some(format!(
+        "{}\n\n{table}{after}",
+        before.trim_end_matches('\n')
+    ))
 }
 
 /// Writes what `change` makes of the file in `dir`, whole or not at all; what the file says then. `right`: whether that was meant.
@@ -85,7 +113,8 @@ fn write(
     let next = dir.join(format!(".{CLUSTER_FILE}.next"));
     let mut file = File::create(&next)?;
     file.set_permissions(fs::metadata(&path)?.permissions())?;
-    file.write_all(text.as_bytes()).and_then(|()| file.sync_all())?;
+    file.write_all(text.as_bytes())
+        .and_then(|()| file.sync_all())?;
     let judged = match load_cluster_file(&next) {
         Ok(cluster) if right(&cluster) => Ok(cluster),
         Ok(_) => Err(unwritten()),
@@ -106,24 +135,48 @@ fn write(
 /// The file stays as it was.
 pub fn serial(dir: &Path, node: &str, serial: u32) -> Result<Cluster, EditError> {
     let right = |cluster: &Cluster| cluster.node(node).is_some_and(|node| node.serial == serial);
-    let unwritten = || EditError::Unwritten(format!(" with name = \"{node}\""), format!("serial = {serial}"));
-    write(dir, |text| with_serial(text, node, serial), right, unwritten)
+    let unwritten = || {
+        EditError::Unwritten(
+            format!(" with name = \"{node}\""),
+            format!("serial = {serial}"),
+        )
+    };
+    write(
+        dir,
+        |text| with_serial(text, node, serial),
+        right,
+        unwritten,
+    )
 }
 
 /// A further node, on the networks of the others: `like` are those of one of them.
 ///
 /// # Errors
 /// The file stays as it was.
-pub fn node(dir: &Path, name: &str, addresses: &[IpAddr], like: &[Network]) -> Result<Cluster, EditError> {
+pub fn node(
+    dir: &Path,
+    name: &str,
+    addresses: &[IpAddr],
+    like: &[Network],
+) -> Result<Cluster, EditError> {
     let one = |(address, like): (&IpAddr, &Network)| match (like.heartbeat, like.replication) {
         (true, false) => format!("{{ bind = \"{address}\", roles = [\"heartbeat\"] }}"),
         (false, true) => format!("{{ bind = \"{address}\", roles = [\"replication\"] }}"),
         _ => format!("\"{address}\""),
     };
     let addresses: Vec<String> = addresses.iter().zip(like).map(one).collect();
-    let table = format!("[[node]]\nname = {}\naddresses = [{}]\n", toml_string(name), addresses.join(", "));
+    let table = format!(
+        "[[node]]\nname = {}\naddresses = [{}]\n",
+        toml_string(name),
+        addresses.join(", ")
+    );
     let unwritten = || EditError::Unwritten(String::new(), table.replace('\n', " "));
-    write(dir, |text| with_node(text, &table), |cluster| cluster.node(name).is_some(), unwritten)
+    write(
+        dir,
+        |text| with_node(text, &table),
+        |cluster| cluster.node(name).is_some(),
+        unwritten,
+    )
 }
 
 /// A witness decides between isolated nodes from now on. Its key lies beside the file.
@@ -131,13 +184,20 @@ pub fn node(dir: &Path, name: &str, addresses: &[IpAddr], like: &[Network]) -> R
 /// # Errors
 /// The file stays as it was.
 pub fn witness(dir: &Path, address: SocketAddr, key_file: &str) -> Result<Cluster, EditError> {
-    let table = format!("\n[quorum]\nkind = \"witness\"\naddress = \"{address}\"\nkey_file = {}\n", toml_string(key_file));
+    let table = format!(
+        "\n[quorum]\nkind = \"witness\"\naddress = \"{address}\"\nkey_file = {}\n",
+        toml_string(key_file)
+    );
     let right = |cluster: &Cluster| matches!(&cluster.quorum, Some(Quorum::Witness { address: found, .. }) if *found == address);
     write(
         dir,
         |text| Some(format!("{}\n{table}", text.trim_end_matches('\n'))),
         right,
-        || EditError::Io(io::Error::other("a [quorum] cannot be added to cluster.toml: write it there by hand")),
+        || {
+            EditError::Io(io::Error::other(
+                "a [quorum] cannot be added to cluster.toml: write it there by hand",
+            ))
+        },
     )
 }
 
@@ -147,9 +207,19 @@ pub fn cluster_template(name: &str, nodes: &[&str], addresses: &[Vec<IpAddr>]) -
     let mut text = format!("{HEAD}name = {}\n{TOP}", toml_string(name));
     let none = Vec::new();
     for (place, node) in nodes.iter().enumerate() {
-        let addresses: Vec<String> = addresses.get(place).unwrap_or(&none).iter().map(|address| format!("\"{address}\"")).collect();
+        let addresses: Vec<String> = addresses
+            .get(place)
+            .unwrap_or(&none)
+            .iter()
+            .map(|address| format!("\"{address}\""))
+            .collect();
         let name = toml_string(node);
-        write!(text, "\n[[node]]\nname = {name}\naddresses = [{}]\n", addresses.join(", ")).expect("a string takes everything");
+        write!(
+            text,
+            "\n[[node]]\nname = {name}\naddresses = [{}]\n",
+            addresses.join(", ")
+        )
+        .expect("a string takes everything");
     }
     text + BELOW
 }
@@ -229,13 +299,35 @@ mod tests {
         let once = fs::read_to_string(&path).unwrap();
         assert_eq!(once, TEXT.replace("# second\n", "# second\nserial = 7\n"));
         assert_eq!(serial(dir.path(), "ab", 9).unwrap().nodes[1].serial, 9);
-        assert_eq!(fs::read_to_string(&path).unwrap(), once.replace('7', "9").replace("9481", "7481"));
+        assert_eq!(
+            fs::read_to_string(&path).unwrap(),
+            once.replace('7', "9").replace("9481", "7481")
+        );
         let cluster = serial(dir.path(), "a", 3).unwrap();
-        assert_eq!((cluster.nodes[0].serial, cluster.nodes[1].serial, cluster.ports.http), (3, 9, 7481));
-        assert!(serial(dir.path(), "b", 3).unwrap_err().to_string().contains("write serial = 3"));
+        assert_eq!(
+            (
+                cluster.nodes[0].serial,
+                cluster.nodes[1].serial,
+                cluster.ports.http
+            ),
+            (3, 9, 7481)
+        );
+        assert!(
+            serial(dir.path(), "b", 3)
+                .unwrap_err()
+                .to_string()
+                .contains("write serial = 3")
+        );
         fs::write(&path, "schema = 1\n[[node]]\nname = \"a\"").unwrap();
-        assert!(matches!(serial(dir.path(), "a", 3), Err(EditError::Unsound(_))));
-        assert_eq!(fs::read_to_string(&path).unwrap(), "schema = 1\n[[node]]\nname = \"a\"", "nothing was changed");
+        assert!(matches!(
+            serial(dir.path(), "a", 3),
+            Err(EditError::Unsound(_))
+        ));
+        assert_eq!(
+            fs::read_to_string(&path).unwrap(),
+            "schema = 1\n[[node]]\nname = \"a\"",
+            "nothing was changed"
+        );
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 
@@ -244,19 +336,42 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(CLUSTER_FILE);
         fs::write(&path, TEXT).unwrap();
-        let like = super::super::load_cluster(dir.path()).unwrap().nodes[0].networks.clone();
+        let like = super::super::load_cluster(dir.path()).unwrap().nodes[0]
+            .networks
+            .clone();
         let address: IpAddr = "10.0.0.3".parse().unwrap();
         let cluster = node(dir.path(), "third", &[address], &like).unwrap();
         assert_eq!(cluster.nodes[2].networks[0].advertise, address);
         let added = "# second\n\n[[node]]\nname = \"third\"\naddresses = [\"10.0.0.3\"]\n\n# Of all nodes.\n";
-        assert_eq!(fs::read_to_string(&path).unwrap(), TEXT.replace("# second\n\n# Of all nodes.\n", added));
-        assert!(matches!(node(dir.path(), "third", &["10.0.0.4".parse().unwrap()], &like), Err(EditError::Unsound(_))));
-        assert!(matches!(node(dir.path(), "fourth", &[address], &like), Err(EditError::Unsound(_))));
-        let apart = [Network { replication: false, ..like[0].clone() }];
-        assert!(matches!(node(dir.path(), "fourth", &["10.0.0.4".parse().unwrap()], &apart), Err(EditError::Unsound(_))), "other roles");
+        assert_eq!(
+            fs::read_to_string(&path).unwrap(),
+            TEXT.replace("# second\n\n# Of all nodes.\n", added)
+        );
+        assert!(matches!(
+            node(dir.path(), "third", &["10.0.0.4".parse().unwrap()], &like),
+            Err(EditError::Unsound(_))
+        ));
+        assert!(matches!(
+            node(dir.path(), "fourth", &[address], &like),
+            Err(EditError::Unsound(_))
+        ));
+        let apart = [Network {
+            replication: false,
+            ..like[0].clone()
+        }];
+        assert!(
+            matches!(
+                node(dir.path(), "fourth", &["10.0.0.4".parse().unwrap()], &apart),
+                Err(EditError::Unsound(_))
+            ),
+            "other roles"
+        );
         let cluster = witness(dir.path(), "10.0.0.9:7409".parse().unwrap(), "witness.key").unwrap();
         assert_eq!((cluster.nodes.len(), cluster.ports.http), (3, 7481));
-        assert!(witness(dir.path(), "10.0.0.9:7409".parse().unwrap(), "witness.key").is_err(), "there is one");
+        assert!(
+            witness(dir.path(), "10.0.0.9:7409".parse().unwrap(), "witness.key").is_err(),
+            "there is one"
+        );
     }
 
     fn template() -> String {
@@ -276,16 +391,28 @@ mod tests {
         let cluster = load(&template());
         assert_eq!(cluster.name, "shop");
         assert_eq!(cluster.nodes.len(), 2);
-        assert_eq!(cluster.node("beta").unwrap().networks[1].advertise.to_string(), "fd00::2");
+        assert_eq!(
+            cluster.node("beta").unwrap().networks[1]
+                .advertise
+                .to_string(),
+            "fd00::2"
+        );
     }
 
     /// What it offers in comments is as sound as what it says.
     #[test]
     fn it_loads_with_every_comment_taken_away() {
-        let is_key =
-            |line: &&str| line.starts_with("# [") || line.strip_prefix("# ").is_some_and(|rest| rest.split(' ').nth(1) == Some("="));
-        let text: String =
-            template().lines().map(|line| if is_key(&line) { &line[2..] } else { line }).flat_map(|line| [line, "\n"]).collect();
+        let is_key = |line: &&str| {
+            line.starts_with("# [")
+                || line
+                    .strip_prefix("# ")
+                    .is_some_and(|rest| rest.split(' ').nth(1) == Some("="))
+        };
+        let text: String = template()
+            .lines()
+            .map(|line| if is_key(&line) { &line[2..] } else { line })
+            .flat_map(|line| [line, "\n"])
+            .collect();
         // A table ends what is at the top: the nodes follow the times as they do in the template.
         let cluster = load(&text);
         assert!(cluster.quorum.is_some() && cluster.fence.is_some() && cluster.http.tls.is_some());
@@ -294,7 +421,11 @@ mod tests {
 
     #[test]
     fn odd_names_cannot_break_out_of_their_quotes() {
-        let text = cluster_template("a\"\nkey_file = \"x", &["b\\"], &[vec!["10.0.0.1".parse().unwrap()]]);
+        let text = cluster_template(
+            "a\"\nkey_file = \"x",
+            &["b\\"],
+            &[vec!["10.0.0.1".parse().unwrap()]],
+        );
         assert!(toml::from_str::<toml::Table>(&text).is_ok(), "{text}");
     }
 }

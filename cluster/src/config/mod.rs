@@ -19,11 +19,13 @@ mod system;
 mod tests;
 mod words;
 
-pub use cluster::{Cluster, Etcd, Fence, Http, Network, NodeConfig, Notify, Ports, Quorum, Smtp, Tls};
+pub use cluster::{
+    Cluster, Etcd, Fence, Http, Network, NodeConfig, Notify, Ports, Quorum, Smtp, Tls,
+};
 pub use load::{load_all, load_cluster, load_module};
 pub use module::{
-    AddressScript, Affinity, Application, Balance, Boot, Check, CheckKind, FailurePolicy, Farm, Launch, LostAddress, Module, ModuleKind,
-    Protocol, Replicate, Timing, VirtualIp,
+    AddressScript, Affinity, Application, Balance, Boot, Check, CheckKind, FailurePolicy, Farm,
+    Launch, LostAddress, Module, ModuleKind, Protocol, Replicate, Timing, VirtualIp,
 };
 pub use words::is_name;
 
@@ -48,8 +50,15 @@ pub struct Problem {
 impl Problem {
     /// The first one, and how many more there are.
     pub fn first(problems: &[Problem]) -> String {
-        let first = problems.first().map(ToString::to_string).unwrap_or_default();
-        if problems.len() > 1 { format!("{first} (and {} more)", problems.len() - 1) } else { first }
+        let first = problems
+            .first()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        if problems.len() > 1 {
+            format!("{first} (and {} more)", problems.len() - 1)
+        } else {
+            first
+        }
     }
 }
 

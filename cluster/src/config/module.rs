@@ -89,10 +89,18 @@ impl Module {
                 Affinity::ClientPort => farm::Affinity::ClientPort,
             },
         };
-        let address = |ip: &VirtualIp| farm::VirtualAddress { ip: ip.address, prefix: ip.prefix, interface: ip.interface.clone() };
+        let address = |ip: &VirtualIp| farm::VirtualAddress {
+            ip: ip.address,
+            prefix: ip.prefix,
+            interface: ip.interface.clone(),
+        };
         Some(farm::Settings {
             servers: self.nodes.iter().enumerate().map(server).collect(),
-            mode: if own.priorities.is_some() { farm::Mode::Chain } else { farm::Mode::Spread },
+            mode: if own.priorities.is_some() {
+                farm::Mode::Chain
+            } else {
+                farm::Mode::Spread
+            },
             addresses: self.virtual_ips.iter().map(address).collect(),
             rules: own.balance.iter().map(rule).collect(),
             lost_after: own.lost_after,

@@ -57,11 +57,18 @@ pub enum PushError {
 }
 
 fn io(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> PushError {
-    move |source| PushError::Io { what, path: path.into(), source }
+    move |source| PushError::Io {
+        what,
+        path: path.into(),
+        source,
+    }
 }
 
 fn refused(path: impl AsRef<Path>, why: impl Into<String>) -> PushError {
-    PushError::Refused { path: path.as_ref().display().to_string(), why: why.into() }
+    PushError::Refused {
+        path: path.as_ref().display().to_string(),
+        why: why.into(),
+    }
 }
 
 /// What travels of a configuration directory, in order. Hidden files, editors' copies and files with private keys do
@@ -70,7 +77,9 @@ pub fn pack(dir: &Path) -> Result<Vec<FileImage>, PushError> {
     let mut images = vec![image(dir, Path::new(CLUSTER_FILE), false)?];
     for name in module_names(dir).map_err(|problem| PushError::Unsound(vec![problem]))? {
         let folder = Path::new(MODULES).join(name);
-        for (path, executable) in folder_files(&dir.join(&folder)).map_err(|why| refused(&folder, why))? {
+        for (path, executable) in
+            folder_files(&dir.join(&folder)).map_err(|why| refused(&folder, why))?
+        {
             images.push(image(dir, &folder.join(path), executable)?);
         }
     }
@@ -81,13 +90,27 @@ pub fn pack(dir: &Path) -> Result<Vec<FileImage>, PushError> {
 }
 
 fn image(dir: &Path, path: &Path, executable: bool) -> Result<FileImage, PushError> {
-    let name = path.to_str().ok_or_else(|| refused(path, "a name that is no UTF-8: rename the file"))?;
+    let name = path
+        .to_str()
+        .ok_or_else(|| refused(path, "a name that is no UTF-8: rename the file"))?;
     let mut bytes = Vec::new();
     let file = File::open(dir.join(path)).map_err(io("open", path))?;
     // What only root may read stays so: a webhook's address is a secret.
-    let private = file.metadata().map_err(io("examine", path))?.permissions().mode() & 0o044 == 0;
-    file.take(limits::PUSH_FILE + 1).read_to_end(&mut bytes).map_err(io("read", path))?;
-    Ok(FileImage { path: name.into(), mode: mode(executable, private), bytes })
+    let private = file
+        .metadata()
+        .map_err(io("examine", path))?
+        .permissions()
+        .mode()
+        & 0o044
+        == 0;
+    file.take(limits::PUSH_FILE + 1)
+        .read_to_end(&mut bytes)
+        .map_err(io("read", path))?;
+    Ok(FileImage {
+        path: name.into(),
+        mode: mode(executable, private),
+        bytes,
+    })
 }
 
 fn mode(executable: bool, private: bool) -> u32 {
@@ -96,19 +119,39 @@ fn mode(executable: bool, private: bool) -> u32 {
 }
 
 fn is_secret(bytes: &[u8]) -> bool {
-    let first = bytes.split(|byte| *byte == b'\n').find(|line| !line.is_empty() && line[0] != b'#').unwrap_or_default();
+    let first = bytes
+        .split(|byte| *byte == b'\n')
+        .find(|line| !line.is_empty() && line[0] != b'#')
+        .unwrap_or_default();
     first.starts_with(KEYS) || first.windows(PRIVATE.len()).any(|window| window == PRIVATE)
 }
 
 fn bounded(images: &[FileImage]) -> Result<(), PushError> {
-    if let Some(large) = images.iter().find(|image| image.bytes.len() as u64 > limits::PUSH_FILE) {
-        return Err(refused(&large.path, "larger than 1 MiB: keep what is no configuration outside the module's folder"));
+    if let Some(large) = images
+        .iter()
+        .find(|image| image.bytes.len() as u64 > limits::PUSH_FILE)
+    {
+        return Err(refused(
+            &large.path,
+            "larger than 1 MiB: keep what is no configuration outside the module's folder",
+        ));
     }
-    if images.iter().map(|image| image.bytes.len() as u64).sum::<u64>() > limits::PUSH_ALL {
-        return Err(refused(MODULES, "more than 16 MiB in all: keep what is no configuration outside the modules' folders"));
+    if images
+        .iter()
+        .map(|image| image.bytes.len() as u64)
+        .sum::<u64>()
+        > limits::PUSH_ALL
+    {
+        return Err(refused(
+            MODULES,
+            "more than 16 MiB in all: keep what is no configuration outside the modules' folders",
+        ));
     }
     if images.len() > limits::MODULES + limits::FOLDER_FILES {
-        return Err(refused(MODULES, "too many files: keep what is no configuration outside the modules' folders"));
+        return Err(refused(
+            MODULES,
+            "too many files: keep what is no configuration outside the modules' folders",
+        ));
     }
     Ok(())
 }
@@ -126,7 +169,10 @@ pub fn unpack_with(dir: &Path, images: &[FileImage], keys: &[FileImage]) -> Resu
     judge_keys(keys)?;
     let dir = dir.canonicalize().map_err(io("find", dir))?;
     let (Some(parent), Some(name)) = (dir.parent(), dir.file_name()) else {
-        return Err(refused(&dir, "the root directory cannot be exchanged: use a configuration directory of its own"));
+        return Err(refused(
+            &dir,
+            "the root directory cannot be exchanged: use a configuration directory of its own",
+        ));
     };
     let beside = |before: &str, after: &str| {
         let mut word = OsString::from(before);
@@ -136,10 +182,12 @@ pub fn unpack_with(dir: &Path, images: &[FileImage], keys: &[FileImage]) -> Resu
     };
     let (next, previous) = (beside(".", ".next"), beside("", ".previous"));
     remove(&next)?;
-    let made = build(&dir, &next, images, keys).and_then(|()| sound(&dir, &next)).and_then(|()| {
-        let exchanged = renameat_with(CWD, &next, CWD, &dir, RenameFlags::EXCHANGE);
-        exchanged.map_err(|error| io("exchange (a mount point cannot be)", &dir)(error.into()))
-    });
+    let made = build(&dir, &next, images, keys)
+        .and_then(|()| sound(&dir, &next))
+        .and_then(|()| {
+            let exchanged = renameat_with(CWD, &next, CWD, &dir, RenameFlags::EXCHANGE);
+            exchanged.map_err(|error| io("exchange (a mount point cannot be)", &dir)(error.into()))
+        });
     if let Err(error) = made {
         let _ = fs::remove_dir_all(&next);
         return Err(error);
@@ -155,7 +203,10 @@ fn judge(images: &[FileImage]) -> Result<(), PushError> {
     let mut paths = BTreeSet::new();
     for image in images {
         if !is_ours(&image.path) {
-            return Err(refused(&image.path, "neither cluster.toml nor a file in a module's folder"));
+            return Err(refused(
+                &image.path,
+                "neither cluster.toml nor a file in a module's folder",
+            ));
         }
         if !paths.insert(Path::new(&image.path)) {
             return Err(refused(&image.path, "sent twice"));
@@ -175,11 +226,11 @@ fn judge(images: &[FileImage]) -> Result<(), PushError> {
 /// Key files and nothing else, beside `cluster.toml`.
 fn judge_keys(keys: &[FileImage]) -> Result<(), PushError> {
     let beside = |name: &str| words::is_name(name) && name != CLUSTER_FILE && name != MODULES;
-    match keys
-        .iter()
-        .enumerate()
-        .find(|(at, key)| !beside(&key.path) || !is_secret(&key.bytes) || keys[..*at].iter().any(|one| one.path == key.path))
-    {
+    match keys.iter().enumerate().find(|(at, key)| {
+        !beside(&key.path)
+            || !is_secret(&key.bytes)
+            || keys[..*at].iter().any(|one| one.path == key.path)
+    }) {
         Some((_, key)) => Err(refused(&key.path, "no key file of a cluster")),
         None => Ok(()),
     }
@@ -188,13 +239,20 @@ fn judge_keys(keys: &[FileImage]) -> Result<(), PushError> {
 /// The file of keys that lies at `path`, as an invitation takes it along.
 pub fn key(dir: &Path, path: &Path) -> Result<FileImage, PushError> {
     let dir = std::path::absolute(dir).map_err(io("find", dir))?;
-    let beside = path.strip_prefix(&dir).ok().and_then(Path::to_str).filter(|name| words::is_name(name));
+    let beside = path
+        .strip_prefix(&dir)
+        .ok()
+        .and_then(Path::to_str)
+        .filter(|name| words::is_name(name));
     let name = beside.ok_or_else(|| {
         refused(path, "a key that does not lie beside cluster.toml is not given to others: move it there, and name it in cluster.toml")
     })?;
     let ring = fsrepl::wire::KeyRing::load(path).map_err(|why| refused(path, why.to_string()))?;
     drop(ring);
-    Ok(FileImage { mode: 0o600, ..image(&dir, Path::new(name), false)? })
+    Ok(FileImage {
+        mode: 0o600,
+        ..image(&dir, Path::new(name), false)?
+    })
 }
 
 fn is_ours(path: &str) -> bool {
@@ -205,22 +263,41 @@ fn is_ours(path: &str) -> bool {
     let parts: Option<Vec<&str>> = Path::new(path)
         .components()
         .map(|part| match part {
-            Component::Normal(name) => name.to_str().filter(|name| !name.starts_with('.') && !name.contains('\0')),
+            Component::Normal(name) => name
+                .to_str()
+                .filter(|name| !name.starts_with('.') && !name.contains('\0')),
             _ => None,
         })
         .collect();
     match parts.as_deref() {
         Some([first, module, rest @ ..]) => {
             let deep = (1..=limits::DEPTH + 1).contains(&rest.len());
-            *first == MODULES && words::is_name(module) && deep && parts.as_deref().is_some_and(|parts| parts.join("/") == path)
+            *first == MODULES
+                && words::is_name(module)
+                && deep
+                && parts
+                    .as_deref()
+                    .is_some_and(|parts| parts.join("/") == path)
         }
         _ => false,
     }
 }
 
-fn build(dir: &Path, next: &Path, images: &[FileImage], keys: &[FileImage]) -> Result<(), PushError> {
-    let as_before = fs::metadata(dir).map_err(io("examine", dir))?.permissions().mode() & 0o777;
-    DirBuilder::new().mode(as_before).create(next).map_err(io("make", next))?;
+fn build(
+    dir: &Path,
+    next: &Path,
+    images: &[FileImage],
+    keys: &[FileImage],
+) -> Result<(), PushError> {
+    let as_before = fs::metadata(dir)
+        .map_err(io("examine", dir))?
+        .permissions()
+        .mode()
+        & 0o777;
+    DirBuilder::new()
+        .mode(as_before)
+        .create(next)
+        .map_err(io("make", next))?;
     folder(&next.join(MODULES))?;
     keep(dir, next, images, keys)?;
     for key in keys {
@@ -233,27 +310,53 @@ fn build(dir: &Path, next: &Path, images: &[FileImage], keys: &[FileImage]) -> R
         let path = next.join(&image.path);
         if let Some(above) = path.parent() {
             folder(above)?;
-            folders.extend(above.ancestors().take_while(|at| *at != next).map(Path::to_owned));
+            folders.extend(
+                above
+                    .ancestors()
+                    .take_while(|at| *at != next)
+                    .map(Path::to_owned),
+            );
         }
-        write(&path, &image.bytes, mode(image.mode & 0o100 != 0, image.mode & 0o044 == 0))?;
+        write(
+            &path,
+            &image.bytes,
+            mode(image.mode & 0o100 != 0, image.mode & 0o044 == 0),
+        )?;
     }
     folders.iter().try_for_each(|folder| flush(folder))
 }
 
 fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<(), PushError> {
-    let mut file = File::options().write(true).create_new(true).mode(mode).open(path).map_err(io("make", path))?;
+    let mut file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(mode)
+        .open(path)
+        .map_err(io("make", path))?;
     // Whatever this process' umask is: nodes must end up alike.
-    file.set_permissions(fs::Permissions::from_mode(mode)).map_err(io("set the mode of", path))?;
-    file.write_all(bytes).and_then(|()| file.sync_all()).map_err(io("write", path))
+    file.set_permissions(fs::Permissions::from_mode(mode))
+        .map_err(io("set the mode of", path))?;
+    file.write_all(bytes)
+        .and_then(|()| file.sync_all())
+        .map_err(io("write", path))
 }
 
 fn folder(path: &Path) -> Result<(), PushError> {
-    DirBuilder::new().mode(0o755).recursive(true).create(path).map_err(io("make", path))
+    DirBuilder::new()
+        .mode(0o755)
+        .recursive(true)
+        .create(path)
+        .map_err(io("make", path))
 }
 
 /// Carries over what never travels, by links: owners, modes and content stay as they are. Of the modules' folders
 /// these are the keys of modules that are still there. In the place of `keys` there are others.
-fn keep(dir: &Path, next: &Path, images: &[FileImage], keys: &[FileImage]) -> Result<(), PushError> {
+fn keep(
+    dir: &Path,
+    next: &Path,
+    images: &[FileImage],
+    keys: &[FileImage],
+) -> Result<(), PushError> {
     for name in names(dir)? {
         if name != CLUSTER_FILE && name != MODULES && !keys.iter().any(|key| name == *key.path) {
             link(&dir.join(&name), &next.join(&name), false, 0)?;
@@ -263,18 +366,34 @@ fn keep(dir: &Path, next: &Path, images: &[FileImage], keys: &[FileImage]) -> Re
     if !from.is_dir() {
         return Ok(());
     }
-    let stays = |module: &OsString| images.iter().any(|image| Path::new(&image.path).starts_with(Path::new(MODULES).join(module)));
-    names(&from)?.iter().filter(|module| stays(module)).try_for_each(|module| link(&from.join(module), &to.join(module), true, 1))
+    let stays = |module: &OsString| {
+        images
+            .iter()
+            .any(|image| Path::new(&image.path).starts_with(Path::new(MODULES).join(module)))
+    };
+    names(&from)?
+        .iter()
+        .filter(|module| stays(module))
+        .try_for_each(|module| link(&from.join(module), &to.join(module), true, 1))
 }
 
 fn names(folder: &Path) -> Result<Vec<OsString>, PushError> {
     let entries = fs::read_dir(folder).map_err(io("read", folder))?;
-    entries.map(|entry| entry.map(|entry| entry.file_name()).map_err(io("read", folder))).collect()
+    entries
+        .map(|entry| {
+            entry
+                .map(|entry| entry.file_name())
+                .map_err(io("read", folder))
+        })
+        .collect()
 }
 
 fn link(from: &Path, to: &Path, only_secrets: bool, depth: usize) -> Result<(), PushError> {
     if depth > limits::DEPTH {
-        return Err(refused(from, "too many folders deep: keep what is no configuration elsewhere"));
+        return Err(refused(
+            from,
+            "too many folders deep: keep what is no configuration elsewhere",
+        ));
     }
     let metadata = fs::symlink_metadata(from).map_err(io("examine", from))?;
     if !metadata.is_dir() {
@@ -287,10 +406,16 @@ fn link(from: &Path, to: &Path, only_secrets: bool, depth: usize) -> Result<(), 
         return fs::hard_link(from, to).map_err(io("carry over", from));
     }
     if !only_secrets {
-        DirBuilder::new().mode(metadata.permissions().mode() & 0o777).create(to).map_err(io("make", to))?;
-        std::os::unix::fs::chown(to, Some(uid(&metadata)), Some(gid(&metadata))).map_err(io("set the owner of", to))?;
+        DirBuilder::new()
+            .mode(metadata.permissions().mode() & 0o777)
+            .create(to)
+            .map_err(io("make", to))?;
+        std::os::unix::fs::chown(to, Some(uid(&metadata)), Some(gid(&metadata)))
+            .map_err(io("set the owner of", to))?;
     }
-    names(from)?.iter().try_for_each(|name| link(&from.join(name), &to.join(name), only_secrets, depth + 1))
+    names(from)?
+        .iter()
+        .try_for_each(|name| link(&from.join(name), &to.join(name), only_secrets, depth + 1))
 }
 
 fn uid(metadata: &fs::Metadata) -> u32 {
@@ -304,7 +429,9 @@ fn gid(metadata: &fs::Metadata) -> u32 {
 fn holds_secret(path: &Path) -> Result<bool, PushError> {
     let mut head = Vec::new();
     let file = File::open(path).map_err(io("open", path))?;
-    file.take(4096).read_to_end(&mut head).map_err(io("read", path))?;
+    file.take(4096)
+        .read_to_end(&mut head)
+        .map_err(io("read", path))?;
     Ok(is_secret(&head))
 }
 
@@ -333,7 +460,11 @@ fn sound(dir: &Path, next: &Path) -> Result<(), PushError> {
             if let Some(why) = quorum_fault(dir, &cluster) {
                 return Err(refused(CLUSTER_FILE, why));
             }
-            modules.into_iter().filter_map(|(_, module)| module.err()).flatten().collect()
+            modules
+                .into_iter()
+                .filter_map(|(_, module)| module.err())
+                .flatten()
+                .collect()
         }
     };
     if problems.is_empty() {
@@ -345,7 +476,9 @@ fn sound(dir: &Path, next: &Path) -> Result<(), PushError> {
         }
         problem
     };
-    Err(PushError::Unsound(problems.into_iter().map(place).collect()))
+    Err(PushError::Unsound(
+        problems.into_iter().map(place).collect(),
+    ))
 }
 
 fn remove(path: &Path) -> Result<(), PushError> {
@@ -356,17 +489,25 @@ fn remove(path: &Path) -> Result<(), PushError> {
 }
 
 fn flush(folder: &Path) -> Result<(), PushError> {
-    File::open(folder).and_then(|folder| folder.sync_all()).map_err(io("flush", folder))
+    File::open(folder)
+        .and_then(|folder| folder.sync_all())
+        .map_err(io("flush", folder))
 }
 
 /// What `remote` has differently, in unified form; empty: nothing. Lines with `-` are here, lines with `+` there.
 pub fn diff(local: &[FileImage], remote: &[FileImage]) -> String {
     let by_path = |images: &'_ [FileImage]| -> BTreeMap<String, FileImage> {
-        images.iter().map(|image| (image.path.clone(), image.clone())).collect()
+        images
+            .iter()
+            .map(|image| (image.path.clone(), image.clone()))
+            .collect()
     };
     let (ours, theirs) = (by_path(local), by_path(remote));
     let paths: BTreeSet<&String> = ours.keys().chain(theirs.keys()).collect();
-    paths.into_iter().map(|path| one(path, ours.get(path), theirs.get(path))).collect()
+    paths
+        .into_iter()
+        .map(|path| one(path, ours.get(path), theirs.get(path)))
+        .collect()
 }
 
 fn one(path: &str, ours: Option<&FileImage>, theirs: Option<&FileImage>) -> String {
@@ -375,12 +516,25 @@ fn one(path: &str, ours: Option<&FileImage>, theirs: Option<&FileImage>) -> Stri
     if let (Some(ours), Some(theirs)) = (mode(ours), mode(theirs))
         && ours != theirs
     {
-        let word = |executable| if executable == 0 { "not executable" } else { "executable" };
-        text.push_str(&format!("{path}: {} here, {} there\n", word(ours), word(theirs)));
+        let word = |executable| {
+            if executable == 0 {
+                "not executable"
+            } else {
+                "executable"
+            }
+        };
+        text.push_str(&format!(
+            "{path}: {} here, {} there\n",
+            word(ours),
+            word(theirs)
+        ));
     }
-    let bytes = |image: Option<&FileImage>| image.map(|image| image.bytes.clone()).unwrap_or_default();
+    let bytes =
+        |image: Option<&FileImage>| image.map(|image| image.bytes.clone()).unwrap_or_default();
     let (here, there) = (bytes(ours), bytes(theirs));
-    let header = |image: Option<&FileImage>, side: &str| image.map_or("/dev/null".to_owned(), |_| format!("{side}/{path}"));
+    let header = |image: Option<&FileImage>, side: &str| {
+        image.map_or("/dev/null".to_owned(), |_| format!("{side}/{path}"))
+    };
     if ours.is_some() == theirs.is_some() && here == there {
         return text;
     }
@@ -393,9 +547,17 @@ fn one(path: &str, ours: Option<&FileImage>, theirs: Option<&FileImage>) -> Stri
     }
     let difference = similar::TextDiff::from_lines(old, new);
     let (old, new) = (header(ours, "here"), header(theirs, "there"));
-    let unified = difference.unified_diff().context_radius(3).header(&old, &new).to_string();
+    let unified = difference
+        .unified_diff()
+        .context_radius(3)
+        .header(&old, &new)
+        .to_string();
     // An empty file that is on one side only has no lines to differ.
-    text + &if unified.is_empty() { format!("--- {old}\n+++ {new}\n") } else { unified }
+    text + &if unified.is_empty() {
+        format!("--- {old}\n+++ {new}\n")
+    } else {
+        unified
+    }
 }
 
 #[cfg(test)]

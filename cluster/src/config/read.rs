@@ -25,12 +25,19 @@ pub(super) fn text(file: &Path) -> Result<String, Problem> {
     };
     let cannot = |error: std::io::Error| problem(format!("nothing that can be read ({error})"));
     // Not blocking: a FIFO must be reported, not waited for.
-    let opened = std::fs::File::options().read(true).custom_flags(libc::O_NONBLOCK).open(file).map_err(cannot)?;
+    let opened = std::fs::File::options()
+        .read(true)
+        .custom_flags(libc::O_NONBLOCK)
+        .open(file)
+        .map_err(cannot)?;
     if !opened.metadata().map_err(cannot)?.is_file() {
         return Err(problem("something that is no regular file".into()));
     }
     let mut bytes = Vec::new();
-    opened.take(limits::FILE + 1).read_to_end(&mut bytes).map_err(cannot)?;
+    opened
+        .take(limits::FILE + 1)
+        .read_to_end(&mut bytes)
+        .map_err(cannot)?;
     if bytes.len() as u64 > limits::FILE {
         return Err(problem("a larger file".into()));
     }
@@ -50,19 +57,44 @@ impl<'t> Document<'t> {
     /// Parses; every error of the syntax is a problem, and then nothing else is looked at.
     pub(super) fn parse(file: &Path, text: &'t str) -> Result<Document<'t>, Vec<Problem>> {
         let (root, errors) = DeTable::parse_recoverable(text);
-        let lines = std::iter::once(0).chain(text.bytes().enumerate().filter(|(_, byte)| *byte == b'\n').map(|(at, _)| at + 1)).collect();
-        let document = Document { file: file.into(), lines, root, problems: RefCell::default() };
+        let lines = std::iter::once(0)
+            .chain(
+                text.bytes()
+                    .enumerate()
+                    .filter(|(_, byte)| *byte == b'\n')
+                    .map(|(at, _)| at + 1),
+            )
+            .collect();
+        let document = Document {
+            file: file.into(),
+            lines,
+            root,
+            problems: RefCell::default(),
+        };
         for error in errors {
             let line = document.line(error.span().map_or(0, |span| span.start));
-            let (found, expected) = error.message().split_once(", expected ").unwrap_or((error.message(), "sound TOML"));
+            let (found, expected) = error
+                .message()
+                .split_once(", expected ")
+                .unwrap_or((error.message(), "sound TOML"));
             document.problem(line, String::new(), found.into(), expected.into());
         }
-        if document.problems.borrow().is_empty() { Ok(document) } else { Err(document.problems()) }
+        if document.problems.borrow().is_empty() {
+            Ok(document)
+        } else {
+            Err(document.problems())
+        }
     }
 
     /// The whole document.
     pub(super) fn root(&self) -> Section<'_> {
-        Section { document: self, table: self.root.get_ref(), key: String::new(), line: 1, asked: RefCell::default() }
+        Section {
+            document: self,
+            table: self.root.get_ref(),
+            key: String::new(),
+            line: 1,
+            asked: RefCell::default(),
+        }
     }
 
     /// How many mistakes were found so far.
@@ -79,7 +111,13 @@ impl<'t> Document<'t> {
     }
 
     fn problem(&self, line: usize, key: String, found: String, expected: String) {
-        self.problems.borrow_mut().push(Problem { file: self.file.clone(), line, key, found, expected });
+        self.problems.borrow_mut().push(Problem {
+            file: self.file.clone(),
+            line,
+            key,
+            found,
+            expected,
+        });
     }
 
     fn line(&self, at: usize) -> usize {
@@ -114,7 +152,9 @@ impl<'d> Section<'d> {
 
     /// Every key, where any name will do.
     pub(super) fn all(&self) -> impl Iterator<Item = (&'d str, Value<'d>)> {
-        self.table.iter().map(|(key, value)| (&**key.get_ref(), self.value(key.get_ref(), value)))
+        self.table
+            .iter()
+            .map(|(key, value)| (&**key.get_ref(), self.value(key.get_ref(), value)))
     }
 
     /// A table that may be absent.
@@ -124,8 +164,15 @@ impl<'d> Section<'d> {
 
     /// The tables of `[[key]]`; none when absent.
     pub(super) fn sections(&self, key: &'static str) -> Vec<Section<'d>> {
-        let Some(value) = self.get(key) else { return Vec::new() };
-        value.list().unwrap_or_default().iter().filter_map(Value::section).collect()
+        let Some(value) = self.get(key) else {
+            return Vec::new();
+        };
+        value
+            .list()
+            .unwrap_or_default()
+            .iter()
+            .filter_map(Value::section)
+            .collect()
     }
 
     /// Refuses keys that are there but have no meaning here, with the reason.
@@ -139,7 +186,8 @@ impl<'d> Section<'d> {
 
     /// A key that is not there.
     pub(super) fn missing(&self, key: &str, expected: &str) {
-        self.document.problem(self.line, self.path(key), "nothing".into(), expected.into());
+        self.document
+            .problem(self.line, self.path(key), "nothing".into(), expected.into());
     }
 
     /// How many mistakes were found in the document so far.
@@ -149,7 +197,8 @@ impl<'d> Section<'d> {
 
     /// Something about the table as a whole.
     pub(super) fn wrong(&self, found: impl Into<String>, expected: impl Into<String>) {
-        self.document.problem(self.line, self.key.clone(), found.into(), expected.into());
+        self.document
+            .problem(self.line, self.key.clone(), found.into(), expected.into());
     }
 
     /// Every key that nobody asked for is unknown.
@@ -169,18 +218,36 @@ impl<'d> Section<'d> {
                     or(&known)
                 }
             };
-            let shown: String = word.chars().take(limits::NAME).flat_map(char::escape_debug).collect();
-            self.document.problem(self.document.line(at), self.path(&shown), "an unknown key".into(), expected);
+            let shown: String = word
+                .chars()
+                .take(limits::NAME)
+                .flat_map(char::escape_debug)
+                .collect();
+            self.document.problem(
+                self.document.line(at),
+                self.path(&shown),
+                "an unknown key".into(),
+                expected,
+            );
         }
     }
 
     fn path(&self, key: &str) -> String {
-        if self.key.is_empty() { key.into() } else { format!("{}.{key}", self.key) }
+        if self.key.is_empty() {
+            key.into()
+        } else {
+            format!("{}.{key}", self.key)
+        }
     }
 
     fn value(&self, key: &str, value: &'d Spanned<DeValue<'d>>) -> Value<'d> {
         let line = self.document.line(value.span().start);
-        Value { document: self.document, value: value.get_ref(), key: self.path(key), line }
+        Value {
+            document: self.document,
+            value: value.get_ref(),
+            key: self.path(key),
+            line,
+        }
     }
 }
 
@@ -195,7 +262,8 @@ pub(super) struct Value<'d> {
 impl<'d> Value<'d> {
     /// A mistake here.
     pub(super) fn wrong(&self, found: impl Into<String>, expected: impl Into<String>) {
-        self.document.problem(self.line, self.key.clone(), found.into(), expected.into());
+        self.document
+            .problem(self.line, self.key.clone(), found.into(), expected.into());
     }
 
     /// What is here is not what belongs here.
@@ -233,7 +301,11 @@ impl<'d> Value<'d> {
     }
 
     /// Text that `parse` understands.
-    pub(super) fn parsed<T>(&self, expected: &str, parse: impl FnOnce(&str) -> Option<T>) -> Option<T> {
+    pub(super) fn parsed<T>(
+        &self,
+        expected: &str,
+        parse: impl FnOnce(&str) -> Option<T>,
+    ) -> Option<T> {
         let parsed = parse(self.text(expected)?);
         if parsed.is_none() {
             self.unlike(expected);
@@ -247,7 +319,11 @@ impl<'d> Value<'d> {
     }
 
     /// Text for which `sound` holds.
-    pub(super) fn checked(&self, expected: &str, sound: impl FnOnce(&str) -> bool) -> Option<String> {
+    pub(super) fn checked(
+        &self,
+        expected: &str,
+        sound: impl FnOnce(&str) -> bool,
+    ) -> Option<String> {
         self.parsed(expected, |text| sound(text).then(|| text.to_owned()))
     }
 
@@ -263,7 +339,10 @@ impl<'d> Value<'d> {
             format!("{}{near}", or(&all))
         };
         let found = match self.value {
-            DeValue::String(text) => known.iter().find(|(word, _)| *word == &**text).map(|(_, value)| *value),
+            DeValue::String(text) => known
+                .iter()
+                .find(|(word, _)| *word == &**text)
+                .map(|(_, value)| *value),
             _ => None,
         };
         if found.is_none() {
@@ -294,14 +373,24 @@ impl<'d> Value<'d> {
     }
 
     /// A whole number within bounds.
-    pub(super) fn number<T: TryFrom<u64> + PartialOrd + Display>(&self, least: T, most: T) -> Option<T> {
+    pub(super) fn number<T: TryFrom<u64> + PartialOrd + Display>(
+        &self,
+        least: T,
+        most: T,
+    ) -> Option<T> {
         let number = match self.value {
-            DeValue::Integer(number) => u64::from_str_radix(number.as_str(), number.radix()).ok().and_then(|n| T::try_from(n).ok()),
+            DeValue::Integer(number) => u64::from_str_radix(number.as_str(), number.radix())
+                .ok()
+                .and_then(|n| T::try_from(n).ok()),
             _ => None,
         };
         let number = number.filter(|number| *number >= least && *number <= most);
         if number.is_none() {
-            self.unlike(if least == most { least.to_string() } else { format!("a whole number from {least} to {most}, without quotes") });
+            self.unlike(if least == most {
+                least.to_string()
+            } else {
+                format!("a whole number from {least} to {most}, without quotes")
+            });
         }
         number
     }
@@ -313,7 +402,10 @@ impl<'d> Value<'d> {
             return None;
         };
         if list.len() > limits::LIST {
-            self.wrong(format!("{} entries", list.len()), format!("at most {}", limits::LIST));
+            self.wrong(
+                format!("{} entries", list.len()),
+                format!("at most {}", limits::LIST),
+            );
             return None;
         }
         let item = |value: &'d Spanned<DeValue<'d>>| Value {
@@ -326,8 +418,17 @@ impl<'d> Value<'d> {
     }
 
     /// A list of texts for which `sound` holds; the sound ones of it.
-    pub(super) fn texts(&self, expected: &str, sound: impl Fn(&str) -> bool) -> Option<Vec<String>> {
-        Some(self.list()?.iter().filter_map(|value| value.checked(expected, &sound)).collect())
+    pub(super) fn texts(
+        &self,
+        expected: &str,
+        sound: impl Fn(&str) -> bool,
+    ) -> Option<Vec<String>> {
+        Some(
+            self.list()?
+                .iter()
+                .filter_map(|value| value.checked(expected, &sound))
+                .collect(),
+        )
     }
 
     pub(super) fn is_table(&self) -> bool {
@@ -340,6 +441,12 @@ impl<'d> Value<'d> {
             self.unlike("a table");
             return None;
         };
-        Some(Section { document: self.document, table, key: self.key.clone(), line: self.line, asked: RefCell::default() })
+        Some(Section {
+            document: self.document,
+            table,
+            key: self.key.clone(),
+            line: self.line,
+            asked: RefCell::default(),
+        })
     }
 }

@@ -30,7 +30,13 @@ pub(super) enum Held {
 }
 
 pub(super) fn port(at: SocketAddr, udp: bool) -> Held {
-    let bind = || if udp { UdpSocket::bind(at).map(drop) } else { TcpListener::bind(at).map(drop) };
+    let bind = || {
+        if udp {
+            UdpSocket::bind(at).map(drop)
+        } else {
+            TcpListener::bind(at).map(drop)
+        }
+    };
     for _ in 0..TRIES {
         match bind() {
             Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {}
@@ -47,16 +53,35 @@ pub(super) fn port(at: SocketAddr, udp: bool) -> Held {
 
 /// Name of the process with a socket on that port.
 fn holder(at: SocketAddr, udp: bool) -> Option<String> {
-    let tables = if udp { ["udp", "udp6"] } else { ["tcp", "tcp6"] };
-    let text: String = tables.iter().filter_map(|table| fs::read_to_string(format!("/proc/thread-self/net/{table}")).ok()).collect();
+    let tables = if udp {
+        ["udp", "udp6"]
+    } else {
+        ["tcp", "tcp6"]
+    };
+    let text: String = tables
+        .iter()
+        .filter_map(|table| fs::read_to_string(format!("/proc/thread-self/net/{table}")).ok())
+        .collect();
     let sockets = sockets(&text, at.port(), udp);
     let processes = fs::read_dir("/proc").ok()?.flatten();
-    for process in processes.filter(|entry| entry.file_name().to_string_lossy().bytes().all(|byte| byte.is_ascii_digit())) {
-        let Ok(descriptors) = fs::read_dir(process.path().join("fd")) else { continue };
-        let holds =
-            descriptors.flatten().any(|fd| fs::read_link(fd.path()).is_ok_and(|to| sockets.iter().any(|socket| to == Path::new(socket))));
+    for process in processes.filter(|entry| {
+        entry
+            .file_name()
+            .to_string_lossy()
+            .bytes()
+            .all(|byte| byte.is_ascii_digit())
+    }) {
+        let Ok(descriptors) = fs::read_dir(process.path().join("fd")) else {
+            continue;
+        };
+        let holds = descriptors.flatten().any(|fd| {
+            fs::read_link(fd.path())
+                .is_ok_and(|to| sockets.iter().any(|socket| to == Path::new(socket)))
+        });
         if holds {
-            return fs::read_to_string(process.path().join("comm")).ok().map(|name| name.trim_end().to_owned());
+            return fs::read_to_string(process.path().join("comm"))
+                .ok()
+                .map(|name| name.trim_end().to_owned());
         }
     }
     None
@@ -67,7 +92,8 @@ fn sockets(table: &str, port: u16, udp: bool) -> Vec<String> {
     let socket = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let (_, local) = fields.get(1)?.rsplit_once(':')?;
-        let bound = u16::from_str_radix(local, 16).ok()? == port && (udp || *fields.get(3)? == "0A");
+        let bound =
+            u16::from_str_radix(local, 16).ok()? == port && (udp || *fields.get(3)? == "0A");
         bound.then(|| fields.get(9).map(|inode| format!("socket:[{inode}]")))?
     };
     table.lines().filter_map(socket).collect()
@@ -86,11 +112,15 @@ impl Interface {
     pub(super) fn reaches(&self, address: IpAddr) -> bool {
         match (self.network, address) {
             (IpAddr::V4(ours), IpAddr::V4(theirs)) => {
-                let mask = u32::MAX.checked_shl(32 - u32::from(self.prefix.min(32))).unwrap_or(0);
+                let mask = u32::MAX
+                    .checked_shl(32 - u32::from(self.prefix.min(32)))
+                    .unwrap_or(0);
                 ours.to_bits() & mask == theirs.to_bits() & mask
             }
             (IpAddr::V6(ours), IpAddr::V6(theirs)) => {
-                let mask = u128::MAX.checked_shl(128 - u32::from(self.prefix.min(128))).unwrap_or(0);
+                let mask = u128::MAX
+                    .checked_shl(128 - u32::from(self.prefix.min(128)))
+                    .unwrap_or(0);
                 ours.to_bits() & mask == theirs.to_bits() & mask
             }
             _ => false,
@@ -111,9 +141,17 @@ fn ipv4(routes: &str) -> Vec<Interface> {
     let number = |field: Option<&&str>| u32::from_str_radix(field?, 16).ok().map(u32::from_be);
     let route = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let (to, gateway, mask) = (number(fields.get(1))?, number(fields.get(2))?, number(fields.get(7))?);
+        let (to, gateway, mask) = (
+            number(fields.get(1))?,
+            number(fields.get(2))?,
+            number(fields.get(7))?,
+        );
         let network = IpAddr::V4(Ipv4Addr::from_bits(to));
-        (gateway == 0 && mask != 0).then(|| Interface { name: fields[0].into(), network, prefix: mask.leading_ones() as u8 })
+        (gateway == 0 && mask != 0).then(|| Interface {
+            name: fields[0].into(),
+            network,
+            prefix: mask.leading_ones() as u8,
+        })
     };
     routes.lines().skip(1).filter_map(route).collect()
 }
@@ -123,9 +161,17 @@ fn ipv6(addresses: &str) -> Vec<Interface> {
     let address = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let address = Ipv6Addr::from_bits(u128::from_str_radix(fields.first()?, 16).ok()?);
-        let prefix = u8::from_str_radix(fields.get(2)?, 16).ok().filter(|prefix| *prefix <= 128)?;
+        let prefix = u8::from_str_radix(fields.get(2)?, 16)
+            .ok()
+            .filter(|prefix| *prefix <= 128)?;
         let told = !address.is_unicast_link_local() && !address.is_loopback();
-        told.then(|| Some(Interface { name: (*fields.get(5)?).into(), network: IpAddr::V6(address), prefix }))?
+        told.then(|| {
+            Some(Interface {
+                name: (*fields.get(5)?).into(),
+                network: IpAddr::V6(address),
+                prefix,
+            })
+        })?
     };
     addresses.lines().filter_map(address).collect()
 }
@@ -133,7 +179,10 @@ fn ipv6(addresses: &str) -> Vec<Interface> {
 /// Whether there is an interface of that name in this network namespace.
 pub(super) fn has_interface(name: &str) -> bool {
     let devices = fs::read_to_string("/proc/thread-self/net/dev").unwrap_or_default();
-    devices.lines().any(|line| line.split_once(':').is_some_and(|(device, _)| device.trim() == name))
+    devices.lines().any(|line| {
+        line.split_once(':')
+            .is_some_and(|(device, _)| device.trim() == name)
+    })
 }
 
 /// Type of the file system that a path is on, with its subtype; what is mounted last counts.
@@ -141,13 +190,30 @@ pub(super) fn file_system(path: &Path) -> Option<String> {
     let path = mounts::resolve(path).ok()?;
     let mounts = mounts::list().ok()?;
     let above = mounts.iter().filter(|mount| path.starts_with(&mount.point));
-    above.max_by_key(|mount| mount.point.components().count()).map(|mount| mount.kind.clone())
+    above
+        .max_by_key(|mount| mount.point.components().count())
+        .map(|mount| mount.kind.clone())
 }
 
 /// Not local, or not keeping handles over a reboot.
 pub(super) fn is_unsuited(kind: &str) -> bool {
     let word = kind.split('.').next().unwrap_or(kind);
-    matches!(word, "fuse" | "fuseblk" | "nfs" | "nfs4" | "cifs" | "smb3" | "9p" | "virtiofs" | "ceph" | "afs" | "proc" | "sysfs" | "vfat")
+    matches!(
+        word,
+        "fuse"
+            | "fuseblk"
+            | "nfs"
+            | "nfs4"
+            | "cifs"
+            | "smb3"
+            | "9p"
+            | "virtiofs"
+            | "ceph"
+            | "afs"
+            | "proc"
+            | "sysfs"
+            | "vfat"
+    )
 }
 
 /// Why a file cannot be run by root.
@@ -172,9 +238,18 @@ pub(super) fn group(gid: u32) -> Option<String> {
 
 fn account(table: &str, id: u32) -> Option<String> {
     let local = fs::read_to_string(format!("/etc/{table}")).unwrap_or_default();
-    let find = |text: &str| accounts(text).find(|(_, other)| *other == id).map(|(name, _)| name);
+    let find = |text: &str| {
+        accounts(text)
+            .find(|(_, other)| *other == id)
+            .map(|(name, _)| name)
+    };
     find(&local).or_else(|| {
-        let asked = Command::new("getent").args([table, &id.to_string()]).stdin(Stdio::null()).stderr(Stdio::null()).output().ok()?;
+        let asked = Command::new("getent")
+            .args([table, &id.to_string()])
+            .stdin(Stdio::null())
+            .stderr(Stdio::null())
+            .output()
+            .ok()?;
         find(&String::from_utf8_lossy(&asked.stdout))
     })
 }
@@ -210,7 +285,11 @@ mod tests {
             (&v6[0], "fd00::64", true),
             (&v6[0], "fd00:1::64", false),
         ] {
-            assert_eq!(interface.reaches(address.parse().unwrap()), expected, "{address}");
+            assert_eq!(
+                interface.reaches(address.parse().unwrap()),
+                expected,
+                "{address}"
+            );
         }
         assert_eq!((v4[0].name.as_str(), v6[0].name.as_str()), ("eth0", "eth1"));
     }

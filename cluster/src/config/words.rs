@@ -4,11 +4,14 @@ use super::limits;
 use std::time::Duration;
 
 /// What a time looks like.
-pub(super) const DURATION: &str = "a time with its unit, such as \"200ms\", \"5s\", \"1m30s\" or \"24h\", of at most a year";
+pub(super) const DURATION: &str =
+    "a time with its unit, such as \"200ms\", \"5s\", \"1m30s\" or \"24h\", of at most a year";
 /// What a rate looks like.
-pub(super) const RATE: &str = "bytes per second with their unit, such as \"100MiB/s\" or \"50MB/s\"";
+pub(super) const RATE: &str =
+    "bytes per second with their unit, such as \"100MiB/s\" or \"50MB/s\"";
 /// What a name looks like.
-pub(super) const NAME: &str = "at most 64 letters, digits, `.`, `_` and `-`, not beginning with `.` or `-`";
+pub(super) const NAME: &str =
+    "at most 64 letters, digits, `.`, `_` and `-`, not beginning with `.` or `-`";
 /// What a printed name looks like.
 pub(super) const LABEL: &str = "1 to 128 characters without control characters";
 /// What an interface's name looks like.
@@ -17,7 +20,10 @@ pub(super) const INTERFACE: &str = "the name of an interface, such as \"eth0\"";
 /// A name of a cluster, node or module. It becomes a folder, a part of unit names and of URLs.
 pub fn is_name(word: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-    !word.is_empty() && word.len() <= limits::NAME && word.chars().all(plain) && !word.starts_with(['.', '-'])
+    !word.is_empty()
+        && word.len() <= limits::NAME
+        && word.chars().all(plain)
+        && !word.starts_with(['.', '-'])
 }
 
 pub(super) fn is_label(word: &str) -> bool {
@@ -26,12 +32,18 @@ pub(super) fn is_label(word: &str) -> bool {
 
 pub(super) fn is_interface(word: &str) -> bool {
     let plain = |c: char| !c.is_whitespace() && !c.is_control() && !matches!(c, '/' | ':');
-    !word.is_empty() && word.len() <= limits::INTERFACE && word.chars().all(plain) && word != "." && word != ".."
+    !word.is_empty()
+        && word.len() <= limits::INTERFACE
+        && word.chars().all(plain)
+        && word != "."
+        && word != ".."
 }
 
 /// A time of at most [`limits::LONGEST`].
 pub(super) fn duration(word: &str) -> Option<Duration> {
-    humantime::parse_duration(word).ok().filter(|time| *time <= limits::LONGEST)
+    humantime::parse_duration(word)
+        .ok()
+        .filter(|time| *time <= limits::LONGEST)
 }
 
 /// Bytes per second.
@@ -44,13 +56,19 @@ pub(super) const BUDGET: &str = "bytes with their unit, such as \"10GiB\", or \"
 
 /// Bytes that may be used; none of them with `0B`.
 pub(super) fn budget(word: &str) -> Option<u64> {
-    if word.trim() == "0B" { Some(0) } else { size(word) }
+    if word.trim() == "0B" {
+        Some(0)
+    } else {
+        size(word)
+    }
 }
 
 /// Bytes: a number and one of B, kB, MB, GB, TB (powers of 1000), KiB, MiB, GiB, TiB (powers of 1024).
 fn size(word: &str) -> Option<u64> {
     let word = word.trim();
-    let digits = word.find(|c: char| !c.is_ascii_digit()).unwrap_or(word.len());
+    let digits = word
+        .find(|c: char| !c.is_ascii_digit())
+        .unwrap_or(word.len());
     let (number, unit) = word.split_at(digits);
     let unit: u64 = match unit.trim() {
         "B" => 1,
@@ -64,7 +82,11 @@ fn size(word: &str) -> Option<u64> {
         "TiB" => 1 << 40,
         _ => return None,
     };
-    number.parse::<u64>().ok()?.checked_mul(unit).filter(|bytes| *bytes > 0)
+    number
+        .parse::<u64>()
+        .ok()?
+        .checked_mul(unit)
+        .filter(|bytes| *bytes > 0)
 }
 
 /// The known word that a mistyped one resembles; none: it resembles none.
@@ -75,7 +97,11 @@ pub(super) fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) 
         let most = known.len().max(word.len()).div_ceil(3);
         Some(distance(&word, &known)).filter(|distance| *distance <= most)
     };
-    known.into_iter().filter_map(|known| Some((near(known)?, known))).min_by_key(|(distance, _)| *distance).map(|(_, known)| known)
+    known
+        .into_iter()
+        .filter_map(|known| Some((near(known)?, known)))
+        .min_by_key(|(distance, _)| *distance)
+        .map(|(_, known)| known)
 }
 
 /// Characters to insert, remove, replace, or swap with their neighbour.
@@ -134,31 +160,69 @@ mod tests {
 
     #[test]
     fn times() {
-        for (word, expected) in
-            [("5s", Some(5_000)), ("1m30s", Some(90_000)), ("200ms", Some(200)), ("0s", Some(0)), ("24h", Some(86_400_000))]
-        {
-            assert_eq!(duration(word), expected.map(Duration::from_millis), "{word}");
+        for (word, expected) in [
+            ("5s", Some(5_000)),
+            ("1m30s", Some(90_000)),
+            ("200ms", Some(200)),
+            ("0s", Some(0)),
+            ("24h", Some(86_400_000)),
+        ] {
+            assert_eq!(
+                duration(word),
+                expected.map(Duration::from_millis),
+                "{word}"
+            );
         }
-        for word in ["", "5", "s", "-1s", "5 parsecs", "400days", "99999999999999999999s"] {
+        for word in [
+            "",
+            "5",
+            "s",
+            "-1s",
+            "5 parsecs",
+            "400days",
+            "99999999999999999999s",
+        ] {
             assert_eq!(duration(word), None, "{word}");
         }
     }
 
     #[test]
     fn rates() {
-        for (word, expected) in [("100MiB/s", Some(100 << 20)), ("50 MB/s", Some(50_000_000)), ("1GiB/s", Some(1 << 30)), ("7B/s", Some(7))]
-        {
+        for (word, expected) in [
+            ("100MiB/s", Some(100 << 20)),
+            ("50 MB/s", Some(50_000_000)),
+            ("1GiB/s", Some(1 << 30)),
+            ("7B/s", Some(7)),
+        ] {
             assert_eq!(rate(word), expected, "{word}");
         }
-        for word in ["", "100", "100MiB", "MiB/s", "0MB/s", "1.5MB/s", "-1MB/s", "99999999999TiB/s", "5mb/s", "é/s"] {
+        for word in [
+            "",
+            "100",
+            "100MiB",
+            "MiB/s",
+            "0MB/s",
+            "1.5MB/s",
+            "-1MB/s",
+            "99999999999TiB/s",
+            "5mb/s",
+            "é/s",
+        ] {
             assert_eq!(rate(word), None, "{word}");
         }
     }
 
     #[test]
     fn budgets() {
-        assert_eq!((budget("10GiB"), budget("0B"), budget("5 MB")), (Some(10 << 30), Some(0), Some(5_000_000)));
-        assert!(["", "0", "10", "1GiB/s", "-1B"].iter().all(|word| budget(word).is_none()));
+        assert_eq!(
+            (budget("10GiB"), budget("0B"), budget("5 MB")),
+            (Some(10 << 30), Some(0), Some(5_000_000))
+        );
+        assert!(
+            ["", "0", "10", "1GiB/s", "-1B"]
+                .iter()
+                .all(|word| budget(word).is_none())
+        );
     }
 
     #[test]
@@ -166,7 +230,17 @@ mod tests {
         for word in ["a", "db-1", "web.site_2", &"x".repeat(64)] {
             assert!(is_name(word), "{word}");
         }
-        for word in ["", ".", "..", "-x", ".hidden", "a/b", "a b", "ä", &"x".repeat(65)] {
+        for word in [
+            "",
+            ".",
+            "..",
+            "-x",
+            ".hidden",
+            "a/b",
+            "a b",
+            "ä",
+            &"x".repeat(65),
+        ] {
             assert!(!is_name(word), "{word}");
         }
     }

@@ -43,7 +43,10 @@ impl Controller {
             self.feed(Event::InSync);
         }
         // A whole session may have ended, and the next one got in sync, between two reports.
-        if report.primary && report.in_sync && (!former.in_sync || self.agreeing.session() != self.stored.session) {
+        if report.primary
+            && report.in_sync
+            && (!former.in_sync || self.agreeing.session() != self.stored.session)
+        {
             self.begin_agreeing();
         }
         if !report.in_sync && former.in_sync {
@@ -83,9 +86,13 @@ impl Controller {
     fn ends(&mut self, report: &Report) {
         match report.ending {
             None | Some(Cause::Told) => {}
-            Some(cause @ (Cause::Superseded | Cause::Unanswered)) => self.feed(because(cause, report.reason.clone())),
+            Some(cause @ (Cause::Superseded | Cause::Unanswered)) => {
+                self.feed(because(cause, report.reason.clone()))
+            }
             // What follows is the same as for one that was killed.
-            Some(Cause::Failed | Cause::PrimaryRefused | Cause::NotReached) => self.effects.push(Effect::KillEngine),
+            Some(Cause::Failed | Cause::PrimaryRefused | Cause::NotReached) => {
+                self.effects.push(Effect::KillEngine)
+            }
         }
     }
 
@@ -100,17 +107,33 @@ impl Controller {
     /// It went on while no daemon was there to hear of it.
     pub(super) fn found(&mut self, report: Report, application: bool) {
         let (phase, in_sync) = match (report.primary, report.serving) {
-            (true, true) if application => (if report.in_sync { Phase::Prim } else { Phase::Alone }, report.in_sync),
+            (true, true) if application => (
+                if report.in_sync {
+                    Phase::Prim
+                } else {
+                    Phase::Alone
+                },
+                report.in_sync,
+            ),
             (true, true) => (Phase::Starting, report.in_sync),
             (true, false) => (Phase::Promoting, false),
             (false, _) if report.in_sync => (Phase::Second, true),
             (false, _) => (Phase::Joining, false),
         };
-        self.machine.found(phase, in_sync, "found running by a daemon that started anew", "found");
+        self.machine.found(
+            phase,
+            in_sync,
+            "found running by a daemon that started anew",
+            "found",
+        );
         (self.engine, self.report) = (true, report.clone());
         self.addressed = phase.leads();
         if phase == Phase::Starting {
-            self.effects.push(Effect::StartApplication(Purpose { state: State::Alone, next: State::Alone, action: "start" }));
+            self.effects.push(Effect::StartApplication(Purpose {
+                state: State::Alone,
+                next: State::Alone,
+                action: "start",
+            }));
         }
         if report.in_sync && report.primary {
             self.begin_agreeing();
@@ -123,7 +146,10 @@ impl Controller {
 /// It goes on without its secondary. Whoever serves as one of a pair is told even if no report before showed the loss.
 fn went_alone(report: &Report, former: &Report, phase: Phase) -> bool {
     let mirrored = former.holding.is_some() || former.in_sync;
-    report.alone && report.holding.is_none() && !report.in_sync && (mirrored || phase == Phase::Prim)
+    report.alone
+        && report.holding.is_none()
+        && !report.in_sync
+        && (mirrored || phase == Phase::Prim)
 }
 
 fn end(why: Option<(Cause, String)>, last: Report) -> Event {
@@ -139,7 +165,9 @@ fn because(cause: Cause, why: String) -> Event {
     match cause {
         Cause::Superseded => Event::Refused(why),
         Cause::Unanswered => Event::HeldTooLong,
-        Cause::Told | Cause::PrimaryRefused | Cause::NotReached | Cause::Failed => Event::EngineDied(why),
+        Cause::Told | Cause::PrimaryRefused | Cause::NotReached | Cause::Failed => {
+            Event::EngineDied(why)
+        }
     }
 }
 
@@ -148,7 +176,11 @@ mod tests {
     use super::*;
 
     fn primary() -> Report {
-        Report { primary: true, serving: true, ..Report::default() }
+        Report {
+            primary: true,
+            serving: true,
+            ..Report::default()
+        }
     }
 
     #[test]
@@ -158,25 +190,56 @@ mod tests {
         assert_eq!(end(killed(), primary()), died("signal: 9"));
         assert_eq!(end(None, primary()), Event::Sealed);
         let refused = |cause| Some((cause, "b serves".to_owned()));
-        assert_eq!(end(refused(Cause::Superseded), primary()), Event::Refused("b serves".into()));
-        assert_eq!(end(refused(Cause::Unanswered), primary()), Event::HeldTooLong);
+        assert_eq!(
+            end(refused(Cause::Superseded), primary()),
+            Event::Refused("b serves".into())
+        );
+        assert_eq!(
+            end(refused(Cause::Unanswered), primary()),
+            Event::HeldTooLong
+        );
         assert_eq!(end(refused(Cause::Told), primary()), died("b serves"));
         // Its run directory was full, and the daemon has heard it all the same.
-        let said = Report { ending: Some(Cause::Superseded), reason: "b serves".into(), ..primary() };
-        assert_eq!(end(killed(), said.clone()), Event::Refused("b serves".into()));
+        let said = Report {
+            ending: Some(Cause::Superseded),
+            reason: "b serves".into(),
+            ..primary()
+        };
+        assert_eq!(
+            end(killed(), said.clone()),
+            Event::Refused("b serves".into())
+        );
         assert_eq!(end(None, said), Event::Refused("b serves".into()));
     }
 
     /// A report between the grant and the new state showed neither, and the module was shown as holding replies for good.
     #[test]
     fn going_alone_is_noticed_whatever_was_seen_before() {
-        let in_sync = Report { session: true, in_sync: true, ..primary() };
-        let held = Report { holding: Some("silent".into()), ..primary() };
-        let (between, alone) = (primary(), Report { alone: true, ..primary() });
+        let in_sync = Report {
+            session: true,
+            in_sync: true,
+            ..primary()
+        };
+        let held = Report {
+            holding: Some("silent".into()),
+            ..primary()
+        };
+        let (between, alone) = (
+            primary(),
+            Report {
+                alone: true,
+                ..primary()
+            },
+        );
         for former in [&in_sync, &held, &between] {
             assert!(went_alone(&alone, former, Phase::Prim));
         }
-        assert!(!went_alone(&held, &between, Phase::Prim) && !went_alone(&between, &held, Phase::Prim));
-        assert!(!went_alone(&alone, &alone, Phase::Alone) && !went_alone(&alone, &Report::default(), Phase::Starting));
+        assert!(
+            !went_alone(&held, &between, Phase::Prim) && !went_alone(&between, &held, Phase::Prim)
+        );
+        assert!(
+            !went_alone(&alone, &alone, Phase::Alone)
+                && !went_alone(&alone, &Report::default(), Phase::Starting)
+        );
     }
 }

@@ -21,7 +21,13 @@ pub struct Agreeing {
 
 impl Agreeing {
     pub(super) fn new(epoch: u64) -> Agreeing {
-        Agreeing { epoch, leads: None, follows: None, recorded: None, notice: None }
+        Agreeing {
+            epoch,
+            leads: None,
+            follows: None,
+            recorded: None,
+            notice: None,
+        }
     }
 
     /// The session that this node's half as primary is for.
@@ -49,7 +55,9 @@ impl Agreeing {
 
     /// They only have to agree with each other, which takes a moment.
     pub fn waits_for_peer(&self) -> bool {
-        self.leads.as_ref().is_some_and(|(_, lease)| lease.waits_for_peer())
+        self.leads
+            .as_ref()
+            .is_some_and(|(_, lease)| lease.waits_for_peer())
     }
 
     /// Nothing waits for time but the witness' pulse.
@@ -60,51 +68,92 @@ impl Agreeing {
 
 impl Controller {
     pub(super) fn begin_agreeing(&mut self) {
-        let Some(session) = self.stored.session else { return };
+        let Some(session) = self.stored.session else {
+            return;
+        };
         let policy = &self.machine.view().policy;
-        let lease = FailoverLease::new(policy.kind, policy.profile, (self.me, self.peer), session.0, self.agreeing.epoch, self.now);
+        let lease = FailoverLease::new(
+            policy.kind,
+            policy.profile,
+            (self.me, self.peer),
+            session.0,
+            self.agreeing.epoch,
+            self.now,
+        );
         self.agreeing.leads = Some((session, lease));
         self.agreeing.notice = None;
     }
 
     /// `at`: an answer of the quorum is as old as its question.
     pub(super) fn agree(&mut self, at: Moment, event: &LeaseEvent) {
-        let Some((session, lease)) = &mut self.agreeing.leads else { return };
+        let Some((session, lease)) = &mut self.agreeing.leads else {
+            return;
+        };
         let todo = lease.step(at, event);
-        self.effects.extend(effects(*session, lease.armed(), &mut todo.into_iter()));
+        self.effects
+            .extend(effects(*session, lease.armed(), &mut todo.into_iter()));
     }
 
     /// In the session that it was meant for.
     pub(super) fn word(&mut self, session: Session, word: LeaseMessage) {
         if matches!(word, LeaseMessage::Given(_) | LeaseMessage::Taken(_)) {
-            if self.agreeing.leads.as_ref().is_some_and(|(own, _)| *own == session) {
+            if self
+                .agreeing
+                .leads
+                .as_ref()
+                .is_some_and(|(own, _)| *own == session)
+            {
                 self.agree(self.now, &LeaseEvent::Word(word));
             }
             return;
         }
-        if self.agreeing.follows.as_ref().is_none_or(|(known, _)| *known != session) {
+        if self
+            .agreeing
+            .follows
+            .as_ref()
+            .is_none_or(|(known, _)| *known != session)
+        {
             self.agreeing.follows = Some((session, Follower::default()));
         }
-        let Some((right, answer)) = self.agreeing.follows.as_mut().and_then(|(_, follower)| follower.hear(word)) else { return };
+        let Some((right, answer)) = self
+            .agreeing
+            .follows
+            .as_mut()
+            .and_then(|(_, follower)| follower.hear(word))
+        else {
+            return;
+        };
         let say = Effect::Say(session, answer);
         let repeated = self.agreeing.recorded.replace((session, word)) == Some((session, word));
-        let stands = self.report.in_sync && self.stored.session == Some(session) && self.stored.replica.right == right;
-        self.effects.push(if repeated && stands { say } else { Effect::MoveRight(right, session, vec![say]) });
+        let stands = self.report.in_sync
+            && self.stored.session == Some(session)
+            && self.stored.replica.right == right;
+        self.effects.push(if repeated && stands {
+            say
+        } else {
+            Effect::MoveRight(right, session, vec![say])
+        });
     }
 
     /// Who went on by the peer's consent or by its own right tells the witness, so that a peer whose disk is put back in time finds out.
     pub(super) fn tell_witness(&mut self) {
         let policy = &self.machine.view().policy;
-        let alone = matches!(self.machine.phase(), Phase::Alone | Phase::Returning) && self.stored.replica.alone;
+        let alone = matches!(self.machine.phase(), Phase::Alone | Phase::Returning)
+            && self.stored.replica.alone;
         if !alone || policy.kind != QuorumKind::Witness {
             self.agreeing.notice = None;
             return;
         }
-        if self.agreeing.notice.is_some_and(|at| self.now.saturating_sub(at) < policy.profile.witness_away * 4) {
+        if self
+            .agreeing
+            .notice
+            .is_some_and(|at| self.now.saturating_sub(at) < policy.profile.witness_away * 4)
+        {
             return;
         }
         self.agreeing.notice = Some(self.now);
-        self.effects.extend(notice(self.me, &self.stored.replica).map(Effect::TellWitness));
+        self.effects
+            .extend(notice(self.me, &self.stored.replica).map(Effect::TellWitness));
     }
 }
 
@@ -118,7 +167,9 @@ fn effects(session: Session, armed: bool, todo: &mut dyn Iterator<Item = Do>) ->
             Do::Witness(WitnessRequest::Query) | Do::Ping => Effect::AskQuorum,
             Do::Witness(request) => Effect::TellWitness(request),
             Do::Say(word) => Effect::Say(session, word),
-            Do::Record(right) => Effect::MoveRight(right, session, self::effects(session, armed, todo)),
+            Do::Record(right) => {
+                Effect::MoveRight(right, session, self::effects(session, armed, todo))
+            }
         });
     }
     effects

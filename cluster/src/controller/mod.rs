@@ -168,14 +168,23 @@ pub struct Refusal {
 impl Refusal {
     /// None: it is no refusal.
     fn of(step: &Step, machine: &Machine) -> Option<Refusal> {
-        let needs = machine.view().needed().filter(|_| step.reason_code == "word_needed");
-        step.refused().then(|| Refusal { why: step.reason.clone(), needs })
+        let needs = machine
+            .view()
+            .needed()
+            .filter(|_| step.reason_code == "word_needed");
+        step.refused().then(|| Refusal {
+            why: step.reason.clone(),
+            needs,
+        })
     }
 }
 
 impl From<&str> for Refusal {
     fn from(why: &str) -> Refusal {
-        Refusal { why: why.to_owned(), needs: None }
+        Refusal {
+            why: why.to_owned(),
+            needs: None,
+        }
     }
 }
 
@@ -286,7 +295,10 @@ impl Controller {
     pub fn foresee(&self, now: Moment, command: Command) -> Result<Vec<Step>, Refusal> {
         let mut machine = self.machine.clone();
         let steps = machine.on(now, Event::Command(command));
-        steps.iter().find_map(|step| Refusal::of(step, &machine)).map_or(Ok(steps), Err)
+        steps
+            .iter()
+            .find_map(|step| Refusal::of(step, &machine))
+            .map_or(Ok(steps), Err)
     }
 
     /// Why the latest command was refused, said once.
@@ -316,12 +328,19 @@ impl Controller {
 
     /// Nothing waits for time.
     pub fn rests(&self) -> bool {
-        matches!(self.machine.phase(), Phase::Stopped | Phase::Second | Phase::Prim) && self.agreeing.rests()
+        matches!(
+            self.machine.phase(),
+            Phase::Stopped | Phase::Second | Phase::Prim
+        ) && self.agreeing.rests()
     }
 
     /// For what is done to the application outside of a step.
     pub fn purpose(&self) -> Purpose {
-        Purpose { state: self.machine.phase().state(false), next: State::Wait, action: self.action }
+        Purpose {
+            state: self.machine.phase().state(false),
+            next: State::Wait,
+            action: self.action,
+        }
     }
 
     fn tick(&mut self) {
@@ -339,7 +358,11 @@ impl Controller {
         match &event {
             Event::Peer(facts) => {
                 let before = self.machine.view().peer.as_ref().map(|facts| facts.state);
-                if self.report.primary && !self.report.session && facts.state == State::Second && before != Some(State::Second) {
+                if self.report.primary
+                    && !self.report.session
+                    && facts.state == State::Second
+                    && before != Some(State::Second)
+                {
                     self.effects.push(Effect::Dial);
                 }
             }
@@ -386,13 +409,19 @@ impl Controller {
                 Effect::Follow(action == Action::FollowKeeping)
             }
             Action::Leave if self.engine => Effect::EndEngine,
-            Action::Leave => return self.queue.push_back(Event::EngineDied("it does not run".into())),
+            Action::Leave => {
+                return self
+                    .queue
+                    .push_back(Event::EngineDied("it does not run".into()));
+            }
             Action::StopEngine => {
                 self.engine_is_gone();
                 Effect::StopEngine
             }
             Action::Seal => return self.seal(),
-            Action::Ask => Effect::Ask(self.machine.view().party(), self.machine.view().asks_late()),
+            Action::Ask => {
+                Effect::Ask(self.machine.view().party(), self.machine.view().asks_late())
+            }
             Action::StopAsking => Effect::StopAsking,
             Action::FencePeer => {
                 // A peer that agreed, or that has nothing, is no danger; fencing is for one that is silent.
@@ -415,12 +444,19 @@ impl Controller {
             Action::StopApplication => {
                 self.stopping = Stopping::Asked;
                 let stays = self.machine.view().then_stop || step.to == Phase::StopApp;
-                Effect::StopApplication(self.on_the_way(step, if stays { State::Stop } else { State::Wait }))
+                Effect::StopApplication(
+                    self.on_the_way(step, if stays { State::Stop } else { State::Wait }),
+                )
             }
             Action::KillApplication => return self.kill_application(step),
             Action::StopAcknowledging | Action::AnswerErrors => Effect::FenceEngine,
             // The facts say it, or the machine has done it.
-            Action::Offer | Action::Refuse | Action::Count | Action::Rest | Action::ThenStop | Action::After(_) => return,
+            Action::Offer
+            | Action::Refuse
+            | Action::Count
+            | Action::Rest
+            | Action::ThenStop
+            | Action::After(_) => return,
         };
         self.effects.push(effect);
     }
@@ -443,7 +479,9 @@ impl Controller {
     fn promote(&mut self) {
         let fence = std::mem::take(&mut self.fence);
         let Some((generation, superseded)) = self.granted.take() else {
-            return self.queue.push_back(Event::EngineDied("nothing was granted".into()));
+            return self
+                .queue
+                .push_back(Event::EngineDied("nothing was granted".into()));
         };
         let accepted = std::mem::take(&mut self.accepted);
         let view = self.machine.view();
@@ -454,14 +492,26 @@ impl Controller {
         let unknown = view.policy.lags && own.role == Role::Primary && !own.whole && !accepted;
         self.whole = (!unknown).then_some(!accepted && !lacks && own.whole);
         (self.engine, self.report) = (true, Report::default());
-        self.effects.push(Effect::Promote(Promotion { generation, superseded, accepted, fence }));
+        self.effects.push(Effect::Promote(Promotion {
+            generation,
+            superseded,
+            accepted,
+            fence,
+        }));
     }
 
     /// The operator has decided: what is known of the peer's history is past.
     fn overrule(&mut self, step: &Step) {
         let own = &self.stored.replica;
-        let theirs = self.machine.view().peer.as_ref().map(|facts| &facts.party.replica);
-        let mut superseded: Vec<Generation> = theirs.map_or_else(Vec::new, |replica| [replica.attempts(), replica.lineage()].concat());
+        let theirs = self
+            .machine
+            .view()
+            .peer
+            .as_ref()
+            .map(|facts| &facts.party.replica);
+        let mut superseded: Vec<Generation> = theirs.map_or_else(Vec::new, |replica| {
+            [replica.attempts(), replica.lineage()].concat()
+        });
         superseded.retain(|generation| !own.knows(*generation));
         // The word of a node that serves already is about its history only; promoting one is granted by it.
         if !matches!(step.to, Phase::Alone | Phase::Prim) {
@@ -470,27 +520,46 @@ impl Controller {
             return;
         }
         self.effects.extend(own.current.map(Effect::Overrule));
-        self.effects.push(Effect::Record(Change::Outlive(superseded)));
+        self.effects
+            .push(Effect::Record(Change::Outlive(superseded)));
     }
 
     fn on_the_way(&self, step: &Step, next: State) -> Purpose {
-        Purpose { state: step.state, next, action: self.action }
+        Purpose {
+            state: step.state,
+            next,
+            action: self.action,
+        }
     }
 
     fn address_purpose(&self) -> Purpose {
         let phase = self.machine.phase();
-        let next = if phase.leads() { State::Alone } else { State::Wait };
-        Purpose { state: phase.state(self.machine.view().in_sync), next, action: self.action }
+        let next = if phase.leads() {
+            State::Alone
+        } else {
+            State::Wait
+        };
+        Purpose {
+            state: phase.state(self.machine.view().in_sync),
+            next,
+            action: self.action,
+        }
     }
 
     fn start_application(&mut self, step: &Step) {
         // Addresses that were taken away for a while are needed again.
         if !std::mem::replace(&mut self.addressed, true) {
-            self.effects.push(Effect::AddAddresses(self.address_purpose()));
+            self.effects
+                .push(Effect::AddAddresses(self.address_purpose()));
         }
         self.stopping = Stopping::No;
-        let next = if self.machine.view().in_sync { State::Prim } else { State::Alone };
-        self.effects.push(Effect::StartApplication(self.on_the_way(step, next)));
+        let next = if self.machine.view().in_sync {
+            State::Prim
+        } else {
+            State::Alone
+        };
+        self.effects
+            .push(Effect::StartApplication(self.on_the_way(step, next)));
     }
 
     /// After a stop in vain: once with force. Where nothing was asked, or force did not help: at once.
@@ -502,7 +571,8 @@ impl Controller {
         }
         if self.stopping == Stopping::Asked {
             self.stopping = Stopping::Forced(self.now);
-            self.effects.push(Effect::ForceApplication(self.on_the_way(step, State::Wait)));
+            self.effects
+                .push(Effect::ForceApplication(self.on_the_way(step, State::Wait)));
         } else {
             self.kill_now();
         }
@@ -516,7 +586,11 @@ impl Controller {
     /// A yes is on this node's disk, and the old session has ended, before it is said.
     fn question(&mut self, question: &PeerQuestion) {
         let mut party = self.machine.view().party();
-        party.replica = self.machine.view().policy.weigh(self.stored.replica.clone());
+        party.replica = self
+            .machine
+            .view()
+            .policy
+            .weigh(self.stored.replica.clone());
         let answer = consent(&party, question, self.machine.view().policy.resolves());
         match answer {
             Answer::No(_) => self.effects.push(Effect::Answer(answer)),
@@ -555,29 +629,65 @@ mod tests {
     /// The command line once looked for it in the sentence.
     #[test]
     fn a_promotion_that_needs_a_word_names_it() {
-        let machine = Machine::new(NodeId(0), "b", Policy::new(QuorumKind::Witness, Profile::LAN), Moment::ZERO);
+        let machine = Machine::new(
+            NodeId(0),
+            "b",
+            Policy::new(QuorumKind::Witness, Profile::LAN),
+            Moment::ZERO,
+        );
         let mut controller = Controller::new(machine, NodeId(0), NodeId(1), 1);
         let mut replica = Replica::first(Uuid::from_u128(1));
         replica.superseded();
-        controller.handle(Moment::ZERO, Input::Stored(Stored { replica, exists: true, session: None }));
-        for event in [Event::Command(Command::Start), Event::Presence(Presence::Lost), Event::Command(Command::Promote(None))] {
+        controller.handle(
+            Moment::ZERO,
+            Input::Stored(Stored {
+                replica,
+                exists: true,
+                session: None,
+            }),
+        );
+        for event in [
+            Event::Command(Command::Start),
+            Event::Presence(Presence::Lost),
+            Event::Command(Command::Promote(None)),
+        ] {
             controller.handle(Moment::ZERO, Input::Event(event));
         }
-        let refused = controller.refusal().expect("outdated data is not promoted without a word");
+        let refused = controller
+            .refusal()
+            .expect("outdated data is not promoted without a word");
         assert_eq!(refused.needs, Some(Accept::Outdated));
     }
 
     const GENERATION: Generation = Uuid::from_u128(1);
 
     fn stored(session: u64) -> Input {
-        let replica = Replica { right: Right::Peer, ..Replica::first(GENERATION) };
-        Input::Stored(Stored { replica, exists: true, session: Some((GENERATION, session)) })
+        let replica = Replica {
+            right: Right::Peer,
+            ..Replica::first(GENERATION)
+        };
+        Input::Stored(Stored {
+            replica,
+            exists: true,
+            session: Some((GENERATION, session)),
+        })
     }
 
     fn in_sync(primary: bool) -> (Controller, Report) {
-        let machine = Machine::new(NodeId(0), "b", Policy::new(QuorumKind::None, Profile::LAN), Moment::ZERO);
+        let machine = Machine::new(
+            NodeId(0),
+            "b",
+            Policy::new(QuorumKind::None, Profile::LAN),
+            Moment::ZERO,
+        );
         let mut controller = Controller::new(machine, NodeId(0), NodeId(1), 0);
-        let report = Report { primary, serving: primary, session: true, in_sync: true, ..Report::default() };
+        let report = Report {
+            primary,
+            serving: primary,
+            session: true,
+            in_sync: true,
+            ..Report::default()
+        };
         controller.handle(Moment::ZERO, stored(1));
         controller.handle(Moment::ZERO, Input::Found(report.clone(), primary));
         (controller, report)
@@ -589,7 +699,11 @@ mod tests {
         let (mut controller, report) = in_sync(true);
         controller.handle(Moment::ZERO, stored(2));
         controller.handle(Moment::ZERO, Input::Engine(report));
-        assert!(controller.handle(Moment::ZERO, Input::Tick).contains(&Effect::Say((GENERATION, 2), LeaseMessage::Give(1))));
+        assert!(
+            controller
+                .handle(Moment::ZERO, Input::Tick)
+                .contains(&Effect::Say((GENERATION, 2), LeaseMessage::Give(1)))
+        );
     }
 
     /// One write of the identity failed: the lease was dropped, the secondary could never take over, and status said that it could.
@@ -597,11 +711,19 @@ mod tests {
     fn a_right_that_was_not_recorded_is_moved_again() {
         let (mut controller, _) = in_sync(true);
         let session = (GENERATION, 1);
-        for input in [Input::Tick, Input::Word(session, LeaseMessage::Given(1)), Input::RightStays(session)] {
+        for input in [
+            Input::Tick,
+            Input::Word(session, LeaseMessage::Given(1)),
+            Input::RightStays(session),
+        ] {
             controller.handle(Moment::ZERO, input);
         }
         assert_eq!(controller.agreeing().armed(), Some(false));
-        assert!(controller.handle(Profile::LAN.resend, Input::Tick).contains(&Effect::Say(session, LeaseMessage::Give(2))));
+        assert!(
+            controller
+                .handle(Profile::LAN.resend, Input::Tick)
+                .contains(&Effect::Say(session, LeaseMessage::Give(2)))
+        );
     }
 
     /// Each repetition cost a flush, during which more of them came.
@@ -609,7 +731,10 @@ mod tests {
     fn a_word_that_is_repeated_is_recorded_once() {
         let (mut controller, _) = in_sync(false);
         let session = (GENERATION, 1);
-        let (give, given) = (Input::Word(session, LeaseMessage::Give(1)), vec![Effect::Say(session, LeaseMessage::Given(1))]);
+        let (give, given) = (
+            Input::Word(session, LeaseMessage::Give(1)),
+            vec![Effect::Say(session, LeaseMessage::Given(1))],
+        );
         let records = [Effect::MoveRight(Right::Peer, session, given.clone())];
         assert_eq!(controller.handle(Moment::ZERO, give.clone()), records);
         assert_eq!(controller.handle(Moment::ZERO, give.clone()), given);
@@ -620,11 +745,34 @@ mod tests {
     /// Scripts were told `restart` at the first start and after a takeover.
     #[test]
     fn who_takes_the_lead_starts_the_application() {
-        let machine = Machine::new(NodeId(0), "b", Policy::new(QuorumKind::None, Profile::LAN), Moment::ZERO);
+        let machine = Machine::new(
+            NodeId(0),
+            "b",
+            Policy::new(QuorumKind::None, Profile::LAN),
+            Moment::ZERO,
+        );
         let mut controller = Controller::new(machine, NodeId(0), NodeId(1), 0);
-        let report = Report { primary: true, ..Report::default() };
+        let report = Report {
+            primary: true,
+            ..Report::default()
+        };
         controller.handle(Moment::ZERO, Input::Found(report.clone(), false));
-        let effects = controller.handle(Moment::ZERO, Input::Engine(Report { serving: true, ..report }));
-        assert!(effects.iter().any(|effect| matches!(effect, Effect::StartApplication(Purpose { action: "start", .. }))), "{effects:?}");
+        let effects = controller.handle(
+            Moment::ZERO,
+            Input::Engine(Report {
+                serving: true,
+                ..report
+            }),
+        );
+        assert!(
+            effects.iter().any(|effect| matches!(
+                effect,
+                Effect::StartApplication(Purpose {
+                    action: "start",
+                    ..
+                })
+            )),
+            "{effects:?}"
+        );
     }
 }

@@ -161,7 +161,13 @@ pub fn rfc3339(time: SystemTime) -> String {
 
 impl Snapshot {
     /// Of a module without a replica.
-    pub fn plain(kind: &str, state: &str, readiness: Readiness, reason: &str, code: &str) -> Snapshot {
+    pub fn plain(
+        kind: &str,
+        state: &str,
+        readiness: Readiness,
+        reason: &str,
+        code: &str,
+    ) -> Snapshot {
         Snapshot {
             here: Standing {
                 state: state.into(),

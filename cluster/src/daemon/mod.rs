@@ -80,7 +80,11 @@ fn failed(what: &str, why: impl std::fmt::Display, cure: &str) -> Failure {
 }
 
 fn cannot_start(why: impl std::fmt::Display) -> Failure {
-    failed("cannot start the daemon", why, "see the log for what happened before")
+    failed(
+        "cannot start the daemon",
+        why,
+        "see the log for what happened before",
+    )
 }
 
 /// Runs until it is told to end; what is to follow. `ready` is called when commands are answered.
@@ -94,7 +98,11 @@ pub fn run(options: &Options, ready: impl FnOnce()) -> Result<AfterExit, Failure
     let protected = http::Protected::of(&cluster.http)?;
     // Whatever the caller's is: where root writes nobody else may, and applications get the one that systemd would give them.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
-    for directory in [&options.state, &options.run, &socket_directory(&options.run)] {
+    for directory in [
+        &options.state,
+        &options.run,
+        &socket_directory(&options.run),
+    ] {
         std::fs::create_dir_all(directory).map_err(cannot_start)?;
     }
     let stop = Stop::listen().map_err(cannot_start)?;
@@ -102,19 +110,30 @@ pub fn run(options: &Options, ready: impl FnOnce()) -> Result<AfterExit, Failure
     let node = build(options, cluster, me, keys.clone())?;
     // Taken first: a second daemon must not touch anything.
     let answering = node.clone();
-    let control = Control::start(&socket_directory(&options.run), SOCKET, move |request| operator::answer(&answering, request))?;
+    let control = Control::start(&socket_directory(&options.run), SOCKET, move |request| {
+        operator::answer(&answering, request)
+    })?;
     let server = serve(&node)?;
     let (sender, happened) = bounded(EVENTS);
-    let origin =
-        Origin { me, epoch: beats::next_epoch(&options.state).map_err(cannot_start)?, boot: beats::boot_id().map_err(cannot_start)? };
-    let beating = Beats::start(&node.cluster, origin, (keys, node.serials.clone()), sender).map_err(cannot_start)?;
+    let origin = Origin {
+        me,
+        epoch: beats::next_epoch(&options.state).map_err(cannot_start)?,
+        boot: beats::boot_id().map_err(cannot_start)?,
+    };
+    let beating = Beats::start(&node.cluster, origin, (keys, node.serials.clone()), sender)
+        .map_err(cannot_start)?;
     let _ = node.beats.set(beating);
     registry::start_all(&node);
     node.set_loaded();
     rpc::carry(&node, happened).map_err(cannot_start)?;
     operator::status::tell_news(&node).map_err(cannot_start)?;
     let http = http::start(&node, protected).map_err(cannot_start)?;
-    tracing::info!(node = node.name(), cluster = node.cluster.name, version = options.version, "the daemon runs");
+    tracing::info!(
+        node = node.name(),
+        cluster = node.cluster.name,
+        version = options.version,
+        "the daemon runs"
+    );
     ready();
     let then = stop.wait();
     tracing::info!("the daemon ends; engines and applications stay");
@@ -126,31 +145,71 @@ pub fn run(options: &Options, ready: impl FnOnce()) -> Result<AfterExit, Failure
 fn load(directory: &Path) -> Result<Cluster, Failure> {
     config::load_cluster(directory).map_err(|problems| {
         let cure = "correct it; `understudy config check` shows everything";
-        Failure::new(FailureKind::Usage, "cannot use the configuration", Problem::first(&problems), cure)
+        Failure::new(
+            FailureKind::Usage,
+            "cannot use the configuration",
+            Problem::first(&problems),
+            cure,
+        )
     })
 }
 
 /// Which node this is: by name, or by the addresses of this machine.
 fn own_node(cluster: &Cluster, name: Option<&str>) -> Result<NodeId, Failure> {
-    let usage = |why: String, cure: &str| Failure::new(FailureKind::Usage, "cannot tell which node this is", why, cure);
+    let usage = |why: String, cure: &str| {
+        Failure::new(
+            FailureKind::Usage,
+            "cannot tell which node this is",
+            why,
+            cure,
+        )
+    };
     if let Some(name) = name {
         let found = cluster.node(name).map(|node| node.id);
-        return found.ok_or_else(|| usage(format!("cluster.toml has no node {name}"), "name one of its nodes with --node"));
+        return found.ok_or_else(|| {
+            usage(
+                format!("cluster.toml has no node {name}"),
+                "name one of its nodes with --node",
+            )
+        });
     }
     let here = config::check::nodes_here(cluster);
     match here.as_slice() {
         [one] => Ok(one.id),
-        [] => {
-            Err(usage("no address of any node in cluster.toml is on this machine".into(), "correct the addresses, or name it with --node"))
-        }
-        _ => Err(usage("addresses of several nodes are on this machine".into(), "name it with --node")),
+        [] => Err(usage(
+            "no address of any node in cluster.toml is on this machine".into(),
+            "correct the addresses, or name it with --node",
+        )),
+        _ => Err(usage(
+            "addresses of several nodes are on this machine".into(),
+            "name it with --node",
+        )),
     }
 }
 
-fn build(options: &Options, cluster: Cluster, me: NodeId, keys: Keys) -> Result<Arc<Node>, Failure> {
-    let home = Home { program: options.program.clone(), state: options.state.clone(), run: options.run.clone() };
-    let quorum = QuorumClient::of(cluster.quorum.as_ref().unwrap_or(&config::Quorum::Nobody), &cluster.name, &options.state)
-        .map_err(|why| failed("cannot use the witness' key", why, "see [quorum] in cluster.toml"))?;
+fn build(
+    options: &Options,
+    cluster: Cluster,
+    me: NodeId,
+    keys: Keys,
+) -> Result<Arc<Node>, Failure> {
+    let home = Home {
+        program: options.program.clone(),
+        state: options.state.clone(),
+        run: options.run.clone(),
+    };
+    let quorum = QuorumClient::of(
+        cluster.quorum.as_ref().unwrap_or(&config::Quorum::Nobody),
+        &cluster.name,
+        &options.state,
+    )
+    .map_err(|why| {
+        failed(
+            "cannot use the witness' key",
+            why,
+            "see [quorum] in cluster.toml",
+        )
+    })?;
     let decider = Decider::of(&quorum);
     if let Some(witness) = decider.witness() {
         witness.remember().map_err(cannot_start)?;
@@ -158,7 +217,8 @@ fn build(options: &Options, cluster: Cluster, me: NodeId, keys: Keys) -> Result<
     let watch = QuorumPoller::start(decider.clone(), cluster.profile).map_err(cannot_start)?;
     let status_store = Arc::new(StatusStore::new(&options.state).map_err(cannot_start)?);
     let serials = Serials::of(&cluster);
-    let replaced = replaced::ReplacedNotice::load(&options.state, &cluster, me).map_err(cannot_start)?;
+    let replaced =
+        replaced::ReplacedNotice::load(&options.state, &cluster, me).map_err(cannot_start)?;
     let clients = clients(&cluster, me, &keys, &serials);
     let record = options.run.join("addresses.json");
     let kept = registry::led_here(&home);
@@ -174,9 +234,13 @@ fn build(options: &Options, cluster: Cluster, me: NodeId, keys: Keys) -> Result<
     })
     .map_err(cannot_start)?;
     let digest = Arc::new(parking_lot::RwLock::new(cluster.digest.clone()));
-    let heading = Heading { version: options.version.clone(), config_digest: digest.clone() };
+    let heading = Heading {
+        version: options.version.clone(),
+        config_digest: digest.clone(),
+    };
     let digests = registry::digests(&options.config);
-    let outboxes = Outboxes::start(&clients, &status_store, &heading, &digests).map_err(cannot_start)?;
+    let outboxes =
+        Outboxes::start(&clients, &status_store, &heading, &digests).map_err(cannot_start)?;
     let notify = Notifier::new(Arc::new(|line: OutputLine| tracing::warn!("{}", line.text)));
     notify.configure(&cluster.notify).map_err(cannot_start)?;
     let boot = fsrepl::node::offline::boot_now();
@@ -201,13 +265,31 @@ fn build(options: &Options, cluster: Cluster, me: NodeId, keys: Keys) -> Result<
     Ok(node)
 }
 
-fn clients(cluster: &Cluster, me: NodeId, keys: &Keys, serials: &Serials) -> BTreeMap<NodeId, Arc<Client>> {
+fn clients(
+    cluster: &Cluster,
+    me: NodeId,
+    keys: &Keys,
+    serials: &Serials,
+) -> BTreeMap<NodeId, Arc<Client>> {
     let port = cluster.ports.control;
     let identity = Identity::node(&cluster.name, me, cluster.name_of(me)).serial(serials.get(me));
     let others = cluster.nodes.iter().filter(|node| node.id != me);
     let client = |node: &config::NodeConfig| {
-        let addresses = node.networks.iter().map(|network| std::net::SocketAddr::new(network.advertise, port)).collect();
-        (node.id, Arc::new(Client::among(identity.clone(), Some(node.id), addresses, keys.clone(), serials.clone())))
+        let addresses = node
+            .networks
+            .iter()
+            .map(|network| std::net::SocketAddr::new(network.advertise, port))
+            .collect();
+        (
+            node.id,
+            Arc::new(Client::among(
+                identity.clone(),
+                Some(node.id),
+                addresses,
+                keys.clone(),
+                serials.clone(),
+            )),
+        )
     };
     others.map(client).collect()
 }
@@ -221,9 +303,17 @@ fn serve(node: &Arc<Node>) -> Result<Server, Failure> {
             tracing::debug!(module, %why, "no engine takes the connection");
         }
     });
-    let handler = Arc::new(move |caller: &_, bytes: Vec<u8>| rpc::answer(&answering, caller, &bytes));
-    let others = node.cluster.nodes.iter().filter(|other| other.id != node.me);
-    let friends: Vec<_> = others.flat_map(|other| &other.networks).map(|network| network.advertise).collect();
+    let handler =
+        Arc::new(move |caller: &_, bytes: Vec<u8>| rpc::answer(&answering, caller, &bytes));
+    let others = node
+        .cluster
+        .nodes
+        .iter()
+        .filter(|other| other.id != node.me);
+    let friends: Vec<_> = others
+        .flat_map(|other| &other.networks)
+        .map(|network| network.advertise)
+        .collect();
     Server::start(
         &own.binds(node.cluster.ports.control),
         &friends,
@@ -253,6 +343,10 @@ impl Stop {
     }
 
     pub fn wait(mut self) -> AfterExit {
-        if self.0.forever().next() == Some(SIGHUP) { AfterExit::Anew } else { AfterExit::Nothing }
+        if self.0.forever().next() == Some(SIGHUP) {
+            AfterExit::Anew
+        } else {
+            AfterExit::Nothing
+        }
     }
 }

@@ -109,7 +109,10 @@ pub struct Node {
 }
 
 impl Node {
-    #[expect(clippy::too_many_arguments, reason = "the one place where a node is put together")]
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "the one place where a node is put together"
+    )]
     pub fn new(
         (cluster, digest): (Cluster, Arc<RwLock<String>>),
         config: PathBuf,
@@ -169,7 +172,9 @@ impl Node {
     pub fn wait_loaded(&self) -> bool {
         let mut loaded = self.loaded.0.lock();
         if !*loaded {
-            self.loaded.1.wait_while_for(&mut loaded, |loaded| !*loaded, LOADING);
+            self.loaded
+                .1
+                .wait_while_for(&mut loaded, |loaded| !*loaded, LOADING);
         }
         *loaded
     }
@@ -181,12 +186,16 @@ impl Node {
 
     /// Who this node is, to others.
     pub fn identity(&self) -> Identity {
-        Identity::node(&self.cluster.name, self.me, self.name()).serial(self.cluster.serial_of(self.me))
+        Identity::node(&self.cluster.name, self.me, self.name())
+            .serial(self.cluster.serial_of(self.me))
     }
 
     /// Who decides between isolated nodes.
     pub fn quorum(&self) -> config::Quorum {
-        self.cluster.quorum.clone().unwrap_or(config::Quorum::Nobody)
+        self.cluster
+            .quorum
+            .clone()
+            .unwrap_or(config::Quorum::Nobody)
     }
 
     /// The witness, if it is the quorum.
@@ -201,14 +210,26 @@ impl Node {
 
     /// Where a node is reached over the networks that `wanted` takes.
     pub fn addresses_of(&self, node: NodeId, wanted: impl Fn(&Network) -> bool) -> Vec<SocketAddr> {
-        let networks = self.cluster.nodes.get(usize::from(node.0)).map(|node| node.networks.as_slice()).unwrap_or_default();
+        let networks = self
+            .cluster
+            .nodes
+            .get(usize::from(node.0))
+            .map(|node| node.networks.as_slice())
+            .unwrap_or_default();
         let port = self.cluster.ports.control;
-        networks.iter().filter(|network| wanted(network)).map(|network| SocketAddr::new(network.advertise, port)).collect()
+        networks
+            .iter()
+            .filter(|network| wanted(network))
+            .map(|network| SocketAddr::new(network.advertise, port))
+            .collect()
     }
 
     /// Who is asked whether this node may lead a module. It asks as long as it takes.
     pub fn arbiter(&self, module: &str, peer: NodeId) -> ClusterArbiter {
-        let profile = crate::heartbeat::Profile { hold: Duration::from_secs(365 * 86_400), ..self.cluster.profile };
+        let profile = crate::heartbeat::Profile {
+            hold: Duration::from_secs(365 * 86_400),
+            ..self.cluster.profile
+        };
         ClusterArbiter::new(Settings {
             me: self.identity(),
             peer,
@@ -223,13 +244,21 @@ impl Node {
 
     /// A module took a step: the operator reads it in the logs.
     pub fn tell_step(&self, module: &str, event: LogEvent) {
-        tracing::info!(module, state = event.state, code = event.reason_code, "{}", event.reason);
+        tracing::info!(
+            module,
+            state = event.state,
+            code = event.reason_code,
+            "{}",
+            event.reason
+        );
         self.status_store.event(module, event);
     }
 
     /// What a module shows now; the other nodes hear of what is new.
     pub fn publish(&self, module: &str, snapshot: Snapshot, facts: Option<Facts>) {
-        let Some(version) = self.status_store.publish(module, snapshot, facts) else { return };
+        let Some(version) = self.status_store.publish(module, snapshot, facts) else {
+            return;
+        };
         self.outboxes.facts_changed();
         if let Some(beats) = self.beats.get() {
             beats.set_facts(version);
@@ -256,7 +285,12 @@ impl Node {
 
     /// Tells every mirror that has `peer` as its other node.
     pub fn tell_mirrors(&self, peer: NodeId, input: impl Fn() -> Mail) {
-        for handle in self.modules.read().values().filter(|handle| handle.peer_of(self.me) == Some(peer)) {
+        for handle in self
+            .modules
+            .read()
+            .values()
+            .filter(|handle| handle.peer_of(self.me) == Some(peer))
+        {
             let _ = handle.inputs.send(input());
         }
     }
@@ -302,7 +336,13 @@ impl HeartbeatNews {
 
 /// A step, as it is logged.
 pub fn state_event(state: &str, reason: &str, code: &str, consequence: String) -> LogEvent {
-    LogEvent { kind: Kind::State, state: state.to_owned(), reason: reason.to_owned(), reason_code: code.to_owned(), consequence }
+    LogEvent {
+        kind: Kind::State,
+        state: state.to_owned(),
+        reason: reason.to_owned(),
+        reason_code: code.to_owned(),
+        consequence,
+    }
 }
 
 // Whether the daemon's own folders have room. Nothing depends on it at once: what cannot be written there is done without. But a
@@ -318,14 +358,21 @@ const FILES: u64 = 200;
 
 /// What to do about folders that are nearly full, for `status`.
 pub fn room(state: &Path, run: &Path) -> Vec<Warning> {
-    [state, run].into_iter().filter_map(|folder| look(folder).and_then(|(bytes, files)| warning(folder, bytes, files))).collect()
+    [state, run]
+        .into_iter()
+        .filter_map(|folder| look(folder).and_then(|(bytes, files)| warning(folder, bytes, files)))
+        .collect()
 }
 
 /// Bytes and files that still fit.
 fn look(folder: &Path) -> Option<(u64, u64)> {
     let found = statvfs(folder).ok()?;
     // Some file systems do not count files.
-    let files = if found.f_files == 0 { u64::MAX } else { found.f_favail };
+    let files = if found.f_files == 0 {
+        u64::MAX
+    } else {
+        found.f_favail
+    };
     Some((found.f_bavail.saturating_mul(found.f_frsize), files))
 }
 
@@ -337,13 +384,21 @@ fn warning(folder: &Path, bytes: u64, files: u64) -> Option<Warning> {
     };
     let path = Some(folder.to_owned());
     let folder = folder.display();
-    let text = format!("{folder} is nearly full ({left}): modules go on, what happens is recorded nowhere; make room (`du -xh {folder}`)");
-    Some(Warning { code: "nearly_full".into(), text, path })
+    let text = format!(
+        "{folder} is nearly full ({left}): modules go on, what happens is recorded nowhere; make room (`du -xh {folder}`)"
+    );
+    Some(Warning {
+        code: "nearly_full".into(),
+        text,
+        path,
+    })
 }
 
 /// The file itself, whatever its name is by now.
 fn file(program: &Path) -> Option<(u64, u64)> {
-    metadata(program).ok().map(|found| (found.dev(), found.ino()))
+    metadata(program)
+        .ok()
+        .map(|found| (found.dev(), found.ino()))
 }
 
 fn other(program: &Path) -> bool {
@@ -360,7 +415,11 @@ pub fn runs_another(pid: u32) -> bool {
 /// What to do where another program was installed than this daemon runs, for `status`.
 pub fn program(program: &Path) -> Vec<Warning> {
     let text = "another program is installed than the daemon runs: `systemctl restart understudy` (applications go on meanwhile)";
-    let warning = || Warning { code: "daemon_outdated".into(), text: text.into(), path: None };
+    let warning = || Warning {
+        code: "daemon_outdated".into(),
+        text: text.into(),
+        path: None,
+    };
     other(program).then(warning).into_iter().collect()
 }
 
@@ -370,11 +429,13 @@ mod tests {
 
     #[test]
     fn little_room_is_said_with_what_to_do() {
-        let said = |bytes, files| warning(Path::new("/run/x"), bytes, files).map(|warning| warning.text);
+        let said =
+            |bytes, files| warning(Path::new("/run/x"), bytes, files).map(|warning| warning.text);
         assert_eq!(said(BYTES, FILES), None);
-        assert!(
-            said(0, u64::MAX).is_some_and(|text| text.contains("/run/x is nearly full (0 KiB are left)") && text.contains("du -xh /run/x"))
-        );
+        assert!(said(0, u64::MAX).is_some_and(|text| {
+            text.contains("/run/x is nearly full (0 KiB are left)")
+                && text.contains("du -xh /run/x")
+        }));
         assert!(said(u64::MAX, 3).is_some_and(|text| text.contains("3 files")));
         assert!(look(Path::new("/proc/self")).is_some());
     }

@@ -70,13 +70,17 @@ impl Outboxes {
                 digests: digests.clone(),
                 told: told.clone(),
             };
-            std::thread::Builder::new().name(format!("to-node{}", node.0)).spawn(move || carrier.run(&taken))?;
+            std::thread::Builder::new()
+                .name(format!("to-node{}", node.0))
+                .spawn(move || carrier.run(&taken))?;
             routes.insert(node, Route { parcels, told });
         }
         let (jobs, taken) = bounded::<Job>(JOBS);
         for number in 0..WORKERS {
             let taken = taken.clone();
-            std::thread::Builder::new().name(format!("work-{number}")).spawn(move || taken.iter().for_each(|job| job()))?;
+            std::thread::Builder::new()
+                .name(format!("work-{number}"))
+                .spawn(move || taken.iter().for_each(|job| job()))?;
         }
         Ok(Outboxes { routes, jobs })
     }
@@ -144,7 +148,10 @@ impl Carrier {
             version,
             program: self.heading.version.clone(),
             config_digest: self.heading.config_digest.read().clone(),
-            modules: modules.iter().map(|(name, shown)| (name.clone(), text(shown))).collect(),
+            modules: modules
+                .iter()
+                .map(|(name, shown)| (name.clone(), text(shown)))
+                .collect(),
             digests: (self.digests)(),
         };
         if self.client.call(&message.encode(), PATIENCE).is_ok() {

@@ -15,13 +15,25 @@ use std::sync::Arc;
 
 /// What scripts and checks are told of the module.
 pub fn environment(node: &Node, module: &Module) -> Environment {
-    let peer = module.nodes.iter().find(|&&id| id != node.me).filter(|_| module.kind == ModuleKind::Mirror);
+    let peer = module
+        .nodes
+        .iter()
+        .find(|&&id| id != node.me)
+        .filter(|_| module.kind == ModuleKind::Mirror);
     Environment {
         module: module.name.clone(),
         node: node.name().to_owned(),
         peer: peer.map_or_else(String::new, |&id| node.cluster.name_of(id).to_owned()),
-        directories: module.replicate.iter().map(|replicate| replicate.directory.clone()).collect(),
-        virtual_ips: module.virtual_ips.iter().map(|address| address.address).collect(),
+        directories: module
+            .replicate
+            .iter()
+            .map(|replicate| replicate.directory.clone())
+            .collect(),
+        virtual_ips: module
+            .virtual_ips
+            .iter()
+            .map(|address| address.address)
+            .collect(),
         variables: module.variables.clone(),
     }
 }
@@ -35,7 +47,14 @@ pub fn application(node: &Arc<Node>, module: &Arc<Module>, engines: Arc<Mutex<Ve
         application: module.application.clone(),
         run: node.home.run.clone(),
         systemd: Systemd::detect(),
-        spared: Arc::new(move || engines.lock().iter().copied().chain([std::process::id()]).collect()),
+        spared: Arc::new(move || {
+            engines
+                .lock()
+                .iter()
+                .copied()
+                .chain([std::process::id()])
+                .collect()
+        }),
         log: Arc::new(move |line| status_store.output(&name, &line)),
     }
 }
@@ -48,12 +67,18 @@ pub fn app_report(inputs: &Sender<Mail>) -> application::ApplicationSink {
 
 /// What checks need to know.
 pub fn checks(node: &Arc<Node>, module: &Arc<Module>) -> Setup {
-    let (status_store, name, others) = (node.status_store.clone(), module.name.clone(), node.status_store.clone());
+    let (status_store, name, others) = (
+        node.status_store.clone(),
+        module.name.clone(),
+        node.status_store.clone(),
+    );
     Setup {
         environment: environment(node, module),
         folder: module.folder.clone(),
         context: Arc::new(move || {
-            let state = status_store.own(&name).map_or_else(String::new, |shown| shown.state.clone());
+            let state = status_store
+                .own(&name)
+                .map_or_else(String::new, |shown| shown.state.clone());
             CallContext::new(&state, &state, "check")
         }),
         systemd: Systemd::detect(),
@@ -67,10 +92,21 @@ pub fn checks(node: &Arc<Node>, module: &Arc<Module>) -> Setup {
 
 /// Checks of the module's own addresses, as a client's machine would look: they tell, and move nothing.
 pub fn from_outside(module: &Module) -> Vec<Check> {
-    let own = |address: &SocketAddr| module.virtual_ips.iter().any(|ip| ip.address == address.ip());
-    let outside = module.checks.iter().filter(|check| matches!(&check.kind, CheckKind::Tcp { addresses } if addresses.iter().all(own)));
+    let own = |address: &SocketAddr| {
+        module
+            .virtual_ips
+            .iter()
+            .any(|ip| ip.address == address.ip())
+    };
+    let outside = module.checks.iter().filter(
+        |check| matches!(&check.kind, CheckKind::Tcp { addresses } if addresses.iter().all(own)),
+    );
     outside
-        .map(|check| Check { name: format!("{} from here", check.name), on_failure: config::FailurePolicy::Log, ..check.clone() })
+        .map(|check| Check {
+            name: format!("{} from here", check.name),
+            on_failure: config::FailurePolicy::Log,
+            ..check.clone()
+        })
         .collect()
 }
 
@@ -96,12 +132,18 @@ impl CheckEvent {
     /// None: only a line in the log.
     pub fn told(self) -> Option<Event> {
         let (name, on_failure, why) = match self {
-            CheckEvent::Failed { name, on_failure, why } => (name, on_failure, why),
+            CheckEvent::Failed {
+                name,
+                on_failure,
+                why,
+            } => (name, on_failure, why),
             CheckEvent::Passed { .. } => return None,
             CheckEvent::Well => return Some(Event::ChecksWell),
         };
         match on_failure {
-            config::FailurePolicy::Restart => Some(Event::AppFailed(format!("check {name}: {why}"))),
+            config::FailurePolicy::Restart => {
+                Some(Event::AppFailed(format!("check {name}: {why}")))
+            }
             config::FailurePolicy::Failover => Some(Event::CheckFailed(name, OnFailure::Failover)),
             config::FailurePolicy::Stop => Some(Event::CheckFailed(name, OnFailure::Stop)),
             config::FailurePolicy::Wait => Some(Event::CheckFailed(name, OnFailure::Wait)),
@@ -116,9 +158,22 @@ mod tests {
 
     #[test]
     fn a_restart_is_a_failure_and_a_log_is_nothing() {
-        let failed = |on_failure| CheckEvent::Failed { name: "sql".into(), on_failure, why: "no answer".into() }.told();
-        assert_eq!(failed(config::FailurePolicy::Restart), Some(Event::AppFailed("check sql: no answer".into())));
-        assert_eq!(failed(config::FailurePolicy::Wait), Some(Event::CheckFailed("sql".into(), OnFailure::Wait)));
+        let failed = |on_failure| {
+            CheckEvent::Failed {
+                name: "sql".into(),
+                on_failure,
+                why: "no answer".into(),
+            }
+            .told()
+        };
+        assert_eq!(
+            failed(config::FailurePolicy::Restart),
+            Some(Event::AppFailed("check sql: no answer".into()))
+        );
+        assert_eq!(
+            failed(config::FailurePolicy::Wait),
+            Some(Event::CheckFailed("sql".into(), OnFailure::Wait))
+        );
         assert_eq!(failed(config::FailurePolicy::Log), None);
         assert_eq!(CheckEvent::Well.told(), Some(Event::ChecksWell));
         assert_eq!(AppEvent::StillHeld("x".into()).told(), None);

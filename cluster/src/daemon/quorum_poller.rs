@@ -29,11 +29,22 @@ fn ask(decider: &Decider, sets: &[Uuid], profile: &Profile) -> Result<Vec<Quorum
     match decider {
         Decider::Nobody => Err("nobody is asked".into()),
         Decider::Witness(witness) => {
-            let request = WitnessRequest::QueryMany { sets: sets.to_vec() };
+            let request = WitnessRequest::QueryMany {
+                sets: sets.to_vec(),
+            };
             match witness.ask(Uuid::nil(), &request, profile.witness_away) {
-                Ok(Reply::KnownMany { incarnation, records }) => {
-                    Ok(records.into_iter().map(|record| QuorumNews::Known(Reply::Known { incarnation, record })).collect())
-                }
+                Ok(Reply::KnownMany {
+                    incarnation,
+                    records,
+                }) => Ok(records
+                    .into_iter()
+                    .map(|record| {
+                        QuorumNews::Known(Reply::Known {
+                            incarnation,
+                            record,
+                        })
+                    })
+                    .collect()),
                 Ok(_) => {
                     OTHER.call_once(|| {
                         tracing::warn!(
@@ -50,7 +61,11 @@ fn ask(decider: &Decider, sets: &[Uuid], profile: &Profile) -> Result<Vec<Quorum
         }
         Decider::Tiebreaker(address) => {
             let answers = matches!(crate::ping::ping(*address, profile.witness_pulse), Ok(true));
-            if answers { Ok(vec![QuorumNews::Pong; sets.len()]) } else { Err(format!("{address} does not answer a ping")) }
+            if answers {
+                Ok(vec![QuorumNews::Pong; sets.len()])
+            } else {
+                Err(format!("{address} does not answer a ping"))
+            }
         }
     }
 }
@@ -64,7 +79,10 @@ struct Subscription {
 
 impl Subscription {
     fn answered(&mut self, answer: QuorumNews, asked: Instant) {
-        let news = self.answer.as_ref().is_none_or(|(before, _)| *before != answer);
+        let news = self
+            .answer
+            .as_ref()
+            .is_none_or(|(before, _)| *before != answer);
         if news {
             // One that cannot take it now asks again.
             let _ = self.inputs.try_send(Mail::Quorum(answer.clone(), asked));
@@ -100,9 +118,16 @@ impl QuorumPoller {
         let heard = LastAnswer::new(Mutex::new((Instant::now(), String::new())));
         let of_thread = (subscriptions.clone(), heard.clone());
         let ask = move |sets: &[Uuid]| ask(&decider, sets, &profile);
-        std::thread::Builder::new().name("quorum".into()).spawn(move || run(&of_thread, &rung, profile.witness_pulse, &ask))?;
+        std::thread::Builder::new()
+            .name("quorum".into())
+            .spawn(move || run(&of_thread, &rung, profile.witness_pulse, &ask))?;
         let patience = profile.witness_away.max(profile.witness_pulse * IDLE) * 2;
-        Ok(Some(QuorumPoller { subscriptions, event_flag, heard, patience }))
+        Ok(Some(QuorumPoller {
+            subscriptions,
+            event_flag,
+            heard,
+            patience,
+        }))
     }
 
     /// Why this node could not ask, if that has been so for a while.
@@ -115,9 +140,15 @@ impl QuorumPoller {
     /// asked for.
     pub fn want(&self, set: Uuid, inputs: &Sender<Mail>) -> Option<(QuorumNews, Duration)> {
         let mut subscriptions = self.subscriptions.lock();
-        if let Some(subscription) = subscriptions.get_mut(&set).filter(|subscription| subscription.inputs.same_channel(inputs)) {
+        if let Some(subscription) = subscriptions
+            .get_mut(&set)
+            .filter(|subscription| subscription.inputs.same_channel(inputs))
+        {
             subscription.last = Instant::now();
-            return subscription.answer.clone().map(|(answer, asked)| (answer, asked.elapsed()));
+            return subscription
+                .answer
+                .clone()
+                .map(|(answer, asked)| (answer, asked.elapsed()));
         }
         drop(subscriptions);
         self.ask(set, inputs);
@@ -126,13 +157,25 @@ impl QuorumPoller {
 
     /// The same of a module to which it matters what is true now: it is asked at once, and the answer comes as news.
     pub fn ask(&self, set: Uuid, inputs: &Sender<Mail>) {
-        self.subscriptions.lock().insert(set, Subscription { inputs: inputs.clone(), last: Instant::now(), answer: None });
+        self.subscriptions.lock().insert(
+            set,
+            Subscription {
+                inputs: inputs.clone(),
+                last: Instant::now(),
+                answer: None,
+            },
+        );
         // Rung already: it has not looked yet.
         let _ = self.event_flag.try_send(());
     }
 }
 
-fn run((subscriptions, heard): &(Subscriptions, LastAnswer), rung: &Receiver<()>, pulse: Duration, ask: &dyn Fn(&[Uuid]) -> Polled) {
+fn run(
+    (subscriptions, heard): &(Subscriptions, LastAnswer),
+    rung: &Receiver<()>,
+    pulse: Duration,
+    ask: &dyn Fn(&[Uuid]) -> Polled,
+) {
     let mut next = Instant::now() + pulse;
     let mut last = Instant::now();
     loop {
@@ -143,10 +186,16 @@ fn run((subscriptions, heard): &(Subscriptions, LastAnswer), rung: &Receiver<()>
         let whole = Instant::now() >= next;
         if whole {
             next = Instant::now() + pulse;
-            subscriptions.lock().retain(|_, subscription| subscription.answer.is_none() || subscription.last.elapsed() < pulse * FORGOTTEN);
+            subscriptions.lock().retain(|_, subscription| {
+                subscription.answer.is_none() || subscription.last.elapsed() < pulse * FORGOTTEN
+            });
         }
-        let sets: Vec<Uuid> =
-            subscriptions.lock().iter().filter(|(_, subscription)| whole || subscription.answer.is_none()).map(|(set, _)| *set).collect();
+        let sets: Vec<Uuid> = subscriptions
+            .lock()
+            .iter()
+            .filter(|(_, subscription)| whole || subscription.answer.is_none())
+            .map(|(set, _)| *set)
+            .collect();
         let idle = sets.is_empty() && whole && last.elapsed() >= pulse * IDLE;
         for sets in sets.chunks(SETS).chain(idle.then_some(&[][..])) {
             let asked = Instant::now();
@@ -183,10 +232,18 @@ mod tests {
         ask: impl Fn(&[Uuid]) -> Result<Vec<QuorumNews>, String> + Send + 'static,
     ) -> (QuorumPoller, std::thread::JoinHandle<()>) {
         let (event_flag, rung) = bounded(1);
-        let (subscriptions, heard) = (Subscriptions::default(), LastAnswer::new(Mutex::new((Instant::now(), String::new()))));
+        let (subscriptions, heard) = (
+            Subscriptions::default(),
+            LastAnswer::new(Mutex::new((Instant::now(), String::new()))),
+        );
         let of_thread = (subscriptions.clone(), heard.clone());
         (
-            QuorumPoller { subscriptions, event_flag, heard, patience: pulse * 2 },
+            QuorumPoller {
+                subscriptions,
+                event_flag,
+                heard,
+                patience: pulse * 2,
+            },
             std::thread::spawn(move || run(&of_thread, &rung, pulse, &ask)),
         )
     }
@@ -206,7 +263,14 @@ mod tests {
     }
 
     fn known(sets: &[Uuid]) -> Vec<QuorumNews> {
-        sets.iter().map(|set| QuorumNews::Known(Reply::Known { incarnation: *set, record: None })).collect()
+        sets.iter()
+            .map(|set| {
+                QuorumNews::Known(Reply::Known {
+                    incarnation: *set,
+                    record: None,
+                })
+            })
+            .collect()
     }
 
     fn told(inputs: &Receiver<Mail>) -> QuorumNews {
@@ -224,7 +288,10 @@ mod tests {
             Ok(known(sets))
         });
         let [(one, hears_one), (two, hears_two)] = [unbounded(), unbounded()];
-        for (set, inputs, hears) in [(Uuid::from_u128(1), &one, &hears_one), (Uuid::from_u128(2), &two, &hears_two)] {
+        for (set, inputs, hears) in [
+            (Uuid::from_u128(1), &one, &hears_one),
+            (Uuid::from_u128(2), &two, &hears_two),
+        ] {
             assert_eq!(watch.want(set, inputs), None);
             assert_eq!(told(hears), known(&[set])[0]);
             assert_eq!(watch.want(set, inputs).unwrap().0, known(&[set])[0]);
@@ -232,7 +299,11 @@ mod tests {
         }
         drop(watch);
         thread.join().unwrap();
-        assert!(was_asked.try_recv().is_err() && hears_one.try_recv().is_err() && hears_two.try_recv().is_err());
+        assert!(
+            was_asked.try_recv().is_err()
+                && hears_one.try_recv().is_err()
+                && hears_two.try_recv().is_err()
+        );
     }
 
     #[test]
@@ -248,7 +319,12 @@ mod tests {
         // Split at the bound, nobody is left out.
         let all: Vec<QuorumNews> = sets.iter().map(|_| told(&hears)).collect();
         assert!(known(&sets).iter().all(|answer| all.contains(answer)));
-        assert!(was_asked.iter().take(3).all(|sets: Vec<Uuid>| sets.len() <= SETS));
+        assert!(
+            was_asked
+                .iter()
+                .take(3)
+                .all(|sets: Vec<Uuid>| sets.len() <= SETS)
+        );
         let begun = Instant::now();
         while !watch.subscriptions.lock().is_empty() {
             assert!(begun.elapsed() < SOON, "the silent are not forgotten");
@@ -265,7 +341,10 @@ mod tests {
             if sets.is_empty() {
                 return Ok(Vec::new());
             }
-            said.recv().unwrap_or(None).map(|number| known(&vec![Uuid::from_u128(number); sets.len()])).ok_or_else(String::new)
+            said.recv()
+                .unwrap_or(None)
+                .map(|number| known(&vec![Uuid::from_u128(number); sets.len()]))
+                .ok_or_else(String::new)
         });
         let (inputs, hears) = unbounded();
         for answer in [None, None, Some(1), Some(1), None, Some(2)] {
@@ -277,7 +356,14 @@ mod tests {
             watch.want(Uuid::from_u128(9), &inputs);
             std::thread::yield_now();
         }
-        assert_eq!([told(&hears), told(&hears)], [&known(&[Uuid::from_u128(1)])[..], &known(&[Uuid::from_u128(2)])].concat()[..]);
+        assert_eq!(
+            [told(&hears), told(&hears)],
+            [
+                &known(&[Uuid::from_u128(1)])[..],
+                &known(&[Uuid::from_u128(2)])
+            ]
+            .concat()[..]
+        );
         drop((watch, say));
         thread.join().unwrap();
         assert!(hears.is_empty());

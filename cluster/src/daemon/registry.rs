@@ -18,7 +18,10 @@ use vip::manager::Event as AddressEvent;
 /// Modules of which this node leads the engine, left by an earlier daemon: their addresses stay.
 pub fn led_here(home: &Home) -> BTreeSet<String> {
     let living = fsrepl::node::control::list(&home.run);
-    living.into_iter().filter(|name| Engine::leads(home, name)).collect()
+    living
+        .into_iter()
+        .filter(|name| Engine::leads(home, name))
+        .collect()
 }
 
 /// Digests of the modules' folders as they are now, or were this long ago: every change of state tells them, and a failover
@@ -53,7 +56,8 @@ pub fn start_all(node: &Arc<Node>) {
         Ok(names) => names,
         Err(problem) => return tracing::error!(%problem, "the modules cannot be listed"),
     };
-    let not_loaded = |name: &str, why: &str| tracing::error!(module = name, why, "the module is not loaded");
+    let not_loaded =
+        |name: &str, why: &str| tracing::error!(module = name, why, "the module is not loaded");
     let mut modules = Vec::new();
     for name in names {
         match config::load_module(&node.config, &name, &node.cluster) {
@@ -76,8 +80,13 @@ pub fn start_all(node: &Arc<Node>) {
 fn remove_stale_rules() {
     match vip::farm::filter::remove_stale("nft", &[]) {
         Ok(removed) if removed.is_empty() => {}
-        Ok(removed) => tracing::warn!(?removed, "rules of a farm that a dead daemon left were removed"),
-        Err(why) => tracing::warn!(%why, "whether a dead daemon left rules of a farm cannot be seen"),
+        Ok(removed) => tracing::warn!(
+            ?removed,
+            "rules of a farm that a dead daemon left were removed"
+        ),
+        Err(why) => {
+            tracing::warn!(%why, "whether a dead daemon left rules of a farm cannot be seen")
+        }
     }
 }
 
@@ -96,18 +105,27 @@ pub fn start(node: &Arc<Node>, module: Module) -> Result<(), String> {
     };
     let stopped = Snapshot::plain(kind, "STOP", Readiness::NotReady, "stopped", "stopped");
     let desired = node.status_store.add(node.name(), name, stopped);
-    let handle = Handle { module: module.clone(), inputs: inputs.clone() };
+    let handle = Handle {
+        module: module.clone(),
+        inputs: inputs.clone(),
+    };
     // Before its thread: what comes from the other nodes finds it.
     node.modules.write().insert(name.to_owned(), handle);
     let spawn = std::thread::Builder::new().name(format!("m-{name}"));
     match module.kind {
         ModuleKind::Mirror => {
-            let mirror = Mirror::new(node, &module, inputs.clone()).map_err(|why| why.to_string())?;
-            spawn.spawn(move || mirror.run(&taken)).map_err(|why| why.to_string())?;
+            let mirror =
+                Mirror::new(node, &module, inputs.clone()).map_err(|why| why.to_string())?;
+            spawn
+                .spawn(move || mirror.run(&taken))
+                .map_err(|why| why.to_string())?;
         }
         ModuleKind::Farm | ModuleKind::Service => {
-            let standalone = standalone::Standalone::new(node, &module, inputs.clone()).map_err(|why| why.to_string())?;
-            spawn.spawn(move || standalone.run(&taken)).map_err(|why| why.to_string())?;
+            let standalone = standalone::Standalone::new(node, &module, inputs.clone())
+                .map_err(|why| why.to_string())?;
+            spawn
+                .spawn(move || standalone.run(&taken))
+                .map_err(|why| why.to_string())?;
         }
     }
     if let Some(words) = node.replaced.words() {
@@ -132,12 +150,19 @@ pub fn start(node: &Arc<Node>, module: Module) -> Result<(), String> {
 
 /// What is known already of the other node.
 fn greet(node: &Node, name: &str, module: &Module) {
-    let Some(handle) = node.module(name) else { return };
-    let Some(peer) = handle.peer_of(node.me) else { return };
+    let Some(handle) = node.module(name) else {
+        return;
+    };
+    let Some(peer) = handle.peer_of(node.me) else {
+        return;
+    };
     node.greet(peer, &handle.inputs);
-    if let Some(facts) =
-        node.status_store.other(peer).and_then(|other| other.modules.get(&module.name).and_then(|shown| shown.facts.clone()))
-    {
+    if let Some(facts) = node.status_store.other(peer).and_then(|other| {
+        other
+            .modules
+            .get(&module.name)
+            .and_then(|shown| shown.facts.clone())
+    }) {
         let _ = handle.inputs.send(Mail::Peer(Box::new(facts)));
     }
 }
@@ -151,13 +176,26 @@ pub fn refresh(node: &Arc<Node>, handle: &Handle, module: Module) -> Vec<String>
             return Vec::new();
         }
         // Else the other node, once its daemon starts anew, takes this one for running other files.
-        let module = Arc::new(Module { digest: module.digest, ..(*handle.module).clone() });
-        node.modules.write().insert(name, Handle { module: module.clone(), inputs: handle.inputs.clone() });
+        let module = Arc::new(Module {
+            digest: module.digest,
+            ..(*handle.module).clone()
+        });
+        node.modules.write().insert(
+            name,
+            Handle {
+                module: module.clone(),
+                inputs: handle.inputs.clone(),
+            },
+        );
         let _ = handle.inputs.send(Mail::Files(module));
         return vec!["files changed, and no setting: a script is read when it is run next".into()];
     }
     // A thread begins anew with the new file where nothing runs that could notice.
-    if node.status_store.own(&name).is_some_and(|shown| shown.state == "STOP") {
+    if node
+        .status_store
+        .own(&name)
+        .is_some_and(|shown| shown.state == "STOP")
+    {
         let _ = handle.inputs.send(Mail::End);
         return match start(node, module) {
             Ok(()) => changes.iter().map(ToString::to_string).collect(),
@@ -174,7 +212,10 @@ pub fn refresh(node: &Arc<Node>, handle: &Handle, module: Module) -> Vec<String>
 
 /// A module's folder is gone.
 pub fn retire(node: &Node, name: &str) -> String {
-    let stopped = node.status_store.own(name).is_none_or(|shown| shown.state == "STOP");
+    let stopped = node
+        .status_store
+        .own(name)
+        .is_none_or(|shown| shown.state == "STOP");
     if !stopped {
         return "removed, but it still runs here: stop it, then reload again".into();
     }
@@ -187,7 +228,11 @@ pub fn retire(node: &Node, name: &str) -> String {
 
 /// All problems in one line.
 pub fn words(problems: &[config::Problem]) -> String {
-    problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
+    problems
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join("; ")
 }
 
 /// The threads end; what runs stays.
@@ -202,26 +247,66 @@ pub fn end_all(node: &Node) {
 /// Something happened to a virtual address.
 pub fn address_event(node: &Node, event: &AddressEvent) {
     match event {
-        AddressEvent::RivalSeen { module, ip, interface, mac, .. } => {
-            node.status_store.note(module, &format!("{ip} is claimed by {mac} on {interface} as well"), "address_rival");
+        AddressEvent::RivalSeen {
+            module,
+            ip,
+            interface,
+            mac,
+            ..
+        } => {
+            node.status_store.note(
+                module,
+                &format!("{ip} is claimed by {mac} on {interface} as well"),
+                "address_rival",
+            );
         }
         AddressEvent::Lost(held) => {
-            let why = held.lost.map_or_else(String::new, |reason| reason.to_string());
-            node.status_store.note(&held.module, &format!("{} on {} is lost: {why}", held.ip, held.interface), "address_lost");
-            let Some(handle) = node.module(&held.module) else { return };
-            let fails = |address: &config::VirtualIp| address.address == held.ip && address.on_loss == config::LostAddress::Failover;
+            let why = held
+                .lost
+                .map_or_else(String::new, |reason| reason.to_string());
+            node.status_store.note(
+                &held.module,
+                &format!("{} on {} is lost: {why}", held.ip, held.interface),
+                "address_lost",
+            );
+            let Some(handle) = node.module(&held.module) else {
+                return;
+            };
+            let fails = |address: &config::VirtualIp| {
+                address.address == held.ip && address.on_loss == config::LostAddress::Failover
+            };
             if handle.module.virtual_ips.iter().any(fails) {
-                let _ = handle.inputs.send(Mail::AddressLost(format!("address {}", held.ip)));
+                let _ = handle
+                    .inputs
+                    .send(Mail::AddressLost(format!("address {}", held.ip)));
             }
         }
         AddressEvent::Restored(held) => {
-            node.status_store.note(&held.module, &format!("{} on {} was put back", held.ip, held.interface), "address_restored");
+            node.status_store.note(
+                &held.module,
+                &format!("{} on {} was put back", held.ip, held.interface),
+                "address_restored",
+            );
         }
         AddressEvent::RestoreFailed { held, why } => {
-            node.status_store.note(&held.module, &format!("{} cannot be put back on {}: {why}", held.ip, held.interface), "address_lost");
+            node.status_store.note(
+                &held.module,
+                &format!(
+                    "{} cannot be put back on {}: {why}",
+                    held.ip, held.interface
+                ),
+                "address_lost",
+            );
         }
-        AddressEvent::Released { held, reset: Some(Err(why)) } => {
-            node.status_store.note(&held.module, &format!("connections to {} could not be reset: {why}", held.ip), "reset_failed");
+        AddressEvent::Released {
+            held,
+            reset: Some(Err(why)),
+        } => {
+            node.status_store.note(
+                &held.module,
+                &format!("connections to {} could not be reset: {why}", held.ip),
+                "reset_failed",
+            );
         }
         AddressEvent::Acquired(_) | AddressEvent::Released { .. } => {}
     }
@@ -229,10 +314,25 @@ pub fn address_event(node: &Node, event: &AddressEvent) {
 
 /// Modules that depend on others are told whether those serve here.
 pub fn look_at_dependencies(node: &Node) {
-    let handles: Vec<Handle> = node.modules.read().values().filter(|handle| !handle.module.depends_on.is_empty()).cloned().collect();
+    let handles: Vec<Handle> = node
+        .modules
+        .read()
+        .values()
+        .filter(|handle| !handle.module.depends_on.is_empty())
+        .cloned()
+        .collect();
     for handle in handles {
-        let serves = |name: &&String| node.status_store.own(name).is_some_and(|shown| shown.serves);
-        let missing = handle.module.depends_on.iter().find(|name| !serves(name)).cloned();
+        let serves = |name: &&String| {
+            node.status_store
+                .own(name)
+                .is_some_and(|shown| shown.serves)
+        };
+        let missing = handle
+            .module
+            .depends_on
+            .iter()
+            .find(|name| !serves(name))
+            .cloned();
         let _ = handle.inputs.send(Mail::Depends(missing));
     }
 }

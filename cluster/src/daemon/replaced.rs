@@ -25,7 +25,12 @@ impl ReplacedNotice {
             // What cannot be read was told all the same.
             Ok(text) => Some(text.trim().parse().unwrap_or(u32::MAX)),
             Err(why) if why.kind() == io::ErrorKind::NotFound => None,
-            Err(why) => return Err(io::Error::new(why.kind(), format!("{}: {why}", file.display()))),
+            Err(why) => {
+                return Err(io::Error::new(
+                    why.kind(),
+                    format!("{}: {why}", file.display()),
+                ));
+            }
         };
         let own = cluster.serial_of(me);
         let told = told.filter(|&serial| serial > own);
@@ -33,7 +38,10 @@ impl ReplacedNotice {
             let _ = std::fs::remove_file(&file);
         }
         let words = told.map(|serial| net::replaced(cluster.name_of(me), serial));
-        Ok(ReplacedNotice { file, words: Mutex::new(words) })
+        Ok(ReplacedNotice {
+            file,
+            words: Mutex::new(words),
+        })
     }
 
     /// What the operator is told; none: this server is the node's.
@@ -57,9 +65,18 @@ mod tests {
     #[test]
     fn what_was_told_holds_until_the_configuration_names_this_server() {
         let state = tempfile::tempdir().unwrap();
-        let node = |number: u8| format!("[[node]]\nname = \"node{number}\"\naddresses = [\"10.0.0.{number}\"]\n");
-        std::fs::write(state.path().join("cluster.toml"), format!("schema = 1\nname = \"c\"\nkey_file = \"k\"\n{}{}", node(1), node(2)))
-            .unwrap();
+        let node = |number: u8| {
+            format!("[[node]]\nname = \"node{number}\"\naddresses = [\"10.0.0.{number}\"]\n")
+        };
+        std::fs::write(
+            state.path().join("cluster.toml"),
+            format!(
+                "schema = 1\nname = \"c\"\nkey_file = \"k\"\n{}{}",
+                node(1),
+                node(2)
+            ),
+        )
+        .unwrap();
         let mut cluster = crate::config::load_cluster(state.path()).unwrap();
         let me = NodeId(1);
         let load = |cluster: &Cluster| ReplacedNotice::load(state.path(), cluster, me).unwrap();
@@ -68,7 +85,10 @@ mod tests {
         replaced.keep(1_764_261_836, "words");
         assert_eq!(replaced.words().as_deref(), Some("words"));
         let again = load(&cluster).words().unwrap();
-        assert!(again.contains("replaced as node node2 on 2025-11-27T16:43:56Z"), "{again}");
+        assert!(
+            again.contains("replaced as node node2 on 2025-11-27T16:43:56Z"),
+            "{again}"
+        );
         std::fs::write(state.path().join(FILE), "rubbish").unwrap();
         assert!(load(&cluster).words().is_some());
         replaced.keep(1_764_261_836, "words");

@@ -52,7 +52,15 @@ fn yes() -> bool {
 
 impl Default for DesiredState {
     fn default() -> DesiredState {
-        DesiredState { schema: SCHEMA, started: false, failover: true, failover_asked: false, checks: true, drained: false, guard: true }
+        DesiredState {
+            schema: SCHEMA,
+            started: false,
+            failover: true,
+            failover_asked: false,
+            checks: true,
+            drained: false,
+            guard: true,
+        }
     }
 }
 
@@ -108,14 +116,23 @@ impl ModuleEntry {
         // It served before this daemon did anything: nobody knows since when.
         let since = whole.map_or_else(String::new, |_| rfc3339(now));
         let until = until.filter(|_| whole.is_some());
-        let away = until.and_then(|until| now.duration_since(until).ok()).map(|away| away.as_secs_f64());
-        Service { since, away_seconds: away, whole }
+        let away = until
+            .and_then(|until| now.duration_since(until).ok())
+            .map(|away| away.as_secs_f64());
+        Service {
+            since,
+            away_seconds: away,
+            whole,
+        }
     }
 
     /// It does not serve any more.
     fn ended(&mut self, now: &Snapshot) {
         // Who was withdrawn has ended already.
-        if self.shown.snapshot.serves && self.shown.snapshot.service.is_some() && now.service.is_none() {
+        if self.shown.snapshot.serves
+            && self.shown.snapshot.service.is_some()
+            && now.service.is_none()
+        {
             self.served_until = Some(SystemTime::now());
         }
     }
@@ -124,7 +141,18 @@ impl ModuleEntry {
 /// For people only: the line that tells most is seldom the last one.
 fn sounds_wrong(line: &str) -> bool {
     let line = line.to_ascii_lowercase();
-    ["fatal", "panic", "error", "cannot", "could not", "can't", "denied", "no such"].iter().any(|word| line.contains(word))
+    [
+        "fatal",
+        "panic",
+        "error",
+        "cannot",
+        "could not",
+        "can't",
+        "denied",
+        "no such",
+    ]
+    .iter()
+    .any(|word| line.contains(word))
 }
 
 pub struct StatusStore {
@@ -140,7 +168,12 @@ impl StatusStore {
         let (wishes, logs) = (state.join("desired"), state.join("log"));
         fs::create_dir_all(&wishes)?;
         fs::create_dir_all(&logs)?;
-        Ok(StatusStore { inner: Mutex::default(), news: Condvar::new(), wishes, logs })
+        Ok(StatusStore {
+            inner: Mutex::default(),
+            news: Condvar::new(),
+            wishes,
+            logs,
+        })
     }
 
     fn change(&self) -> MutexGuard<'_, Inner> {
@@ -166,17 +199,29 @@ impl StatusStore {
 
     /// A module that this node runs, as it begins.
     pub fn add(&self, node: &str, module: &str, mut snapshot: Snapshot) -> DesiredState {
-        let desired: DesiredState =
-            fs::read(self.wish_file(module)).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
+        let desired: DesiredState = fs::read(self.wish_file(module))
+            .ok()
+            .and_then(|text| serde_json::from_slice(&text).ok())
+            .unwrap_or_default();
         let log = EventLog::open(&self.log_file(module), node, module, LOG_BYTES, LOGS)
             .map_err(|why| tracing::warn!(module, %why, "no log of events"))
             .ok()
             .map(Arc::new);
         snapshot.since = Some(rfc3339(SystemTime::now()));
-        let shown = Shown { facts: None, snapshot };
+        let shown = Shown {
+            facts: None,
+            snapshot,
+        };
         self.change().own.insert(
             module.to_owned(),
-            ModuleEntry { shown, desired: desired.clone(), log, restarts: 0, served_until: None, said: [None, None] },
+            ModuleEntry {
+                shown,
+                desired: desired.clone(),
+                log,
+                restarts: 0,
+                served_until: None,
+                said: [None, None],
+            },
         );
         desired
     }
@@ -187,20 +232,43 @@ impl StatusStore {
     }
 
     /// What a module's thread shows now. If that is news: its number.
-    pub fn publish(&self, module: &str, mut snapshot: Snapshot, facts: Option<Facts>) -> Option<u64> {
+    pub fn publish(
+        &self,
+        module: &str,
+        mut snapshot: Snapshot,
+        facts: Option<Facts>,
+    ) -> Option<u64> {
         let mut inner = self.inner.lock();
-        let last = inner.others.iter().filter(|(_, other)| other.modules.get(module).is_some_and(|shown| shown.snapshot.serves));
-        let lost = last.filter_map(|(id, _)| inner.silent.get(id)).max().copied();
+        let last = inner.others.iter().filter(|(_, other)| {
+            other
+                .modules
+                .get(module)
+                .is_some_and(|shown| shown.snapshot.serves)
+        });
+        let lost = last
+            .filter_map(|(id, _)| inner.silent.get(id))
+            .max()
+            .copied();
         let entry = inner.own.get_mut(module)?;
         let old = &entry.shown.snapshot;
         snapshot.service = match (&old.service, snapshot.service.take()) {
             (_, None) => None,
-            (Some(old), Some(new)) => Some(Service { whole: new.whole, ..old.clone() }),
+            (Some(old), Some(new)) => Some(Service {
+                whole: new.whole,
+                ..old.clone()
+            }),
             (None, Some(new)) => Some(entry.begins(new.whole, lost)),
         };
-        snapshot.said = snapshot.trouble.as_ref().and_then(|_| entry.said.iter().flatten().last().cloned());
+        snapshot.said = snapshot
+            .trouble
+            .as_ref()
+            .and_then(|_| entry.said.iter().flatten().last().cloned());
         let moved = old.state != snapshot.state || old.reason_code != snapshot.reason_code;
-        snapshot.since = if moved { Some(rfc3339(SystemTime::now())) } else { old.since.clone() };
+        snapshot.since = if moved {
+            Some(rfc3339(SystemTime::now()))
+        } else {
+            old.since.clone()
+        };
         let shown = Shown { facts, snapshot };
         if entry.shown == shown {
             return None;
@@ -232,10 +300,18 @@ impl StatusStore {
         let inner = self.inner.lock();
         let own = inner.own.get(module)?;
         let serves = |(id, other): (&NodeId, &Arc<RemoteStatus>)| {
-            let served = other.modules.get(module).is_some_and(|shown| shown.snapshot.serves);
+            let served = other
+                .modules
+                .get(module)
+                .is_some_and(|shown| shown.snapshot.serves);
             served.then(|| inner.silent.get(id).copied()).flatten()
         };
-        inner.others.iter().filter_map(serves).chain(own.served_until).max()
+        inner
+            .others
+            .iter()
+            .filter_map(serves)
+            .chain(own.served_until)
+            .max()
     }
 
     /// The module no longer serves: the health answer says so before what follows from it is done, which may take long.
@@ -251,7 +327,11 @@ impl StatusStore {
 
     /// The health answer; false of what does not run here.
     pub fn serves(&self, module: &str) -> bool {
-        self.inner.lock().own.get(module).is_some_and(|entry| entry.shown.snapshot.serves)
+        self.inner
+            .lock()
+            .own
+            .get(module)
+            .is_some_and(|entry| entry.shown.snapshot.serves)
     }
 
     /// The application is started again.
@@ -263,7 +343,11 @@ impl StatusStore {
 
     /// How often it was, since the daemon runs.
     pub fn restarts(&self, module: &str) -> u64 {
-        self.inner.lock().own.get(module).map_or(0, |entry| entry.restarts)
+        self.inner
+            .lock()
+            .own
+            .get(module)
+            .map_or(0, |entry| entry.restarts)
     }
 
     /// One event of a module, into its log.
@@ -278,7 +362,16 @@ impl StatusStore {
     pub fn note(&self, module: &str, text: &str, code: &str) {
         tracing::warn!(module, code, "{text}");
         let (reason, reason_code) = (text.to_owned(), code.to_owned());
-        self.event(module, LogEvent { kind: Kind::Notice, state: String::new(), reason, reason_code, consequence: String::new() });
+        self.event(
+            module,
+            LogEvent {
+                kind: Kind::Notice,
+                state: String::new(),
+                reason,
+                reason_code,
+                consequence: String::new(),
+            },
+        );
     }
 
     /// A line of the application, or about it.
@@ -293,7 +386,11 @@ impl StatusStore {
     }
 
     pub fn log(&self, module: &str) -> Option<Arc<EventLog>> {
-        self.inner.lock().own.get(module).and_then(|entry| entry.log.clone())
+        self.inner
+            .lock()
+            .own
+            .get(module)
+            .and_then(|entry| entry.log.clone())
     }
 
     /// A command was carried out: what it wants for good is kept.
@@ -309,7 +406,9 @@ impl StatusStore {
     /// Changes what is wanted, on disk when this returns.
     pub fn wish(&self, module: &str, change: impl FnOnce(&mut DesiredState)) {
         let mut inner = self.inner.lock();
-        let Some(entry) = inner.own.get_mut(module) else { return };
+        let Some(entry) = inner.own.get_mut(module) else {
+            return;
+        };
         let mut desired = entry.desired.clone();
         change(&mut desired);
         if desired == entry.desired {
@@ -317,7 +416,9 @@ impl StatusStore {
         }
         entry.desired = desired.clone();
         drop(inner);
-        let stored = serde_json::to_vec(&desired).map_err(io::Error::other).and_then(|text| durable::renew(&self.wish_file(module), &text));
+        let stored = serde_json::to_vec(&desired)
+            .map_err(io::Error::other)
+            .and_then(|text| durable::renew(&self.wish_file(module), &text));
         if let Err(why) = stored {
             tracing::error!(module, %why, "what the operator wants could not be kept: after a restart it is as before");
         }
@@ -325,12 +426,21 @@ impl StatusStore {
 
     /// What is wanted of a module.
     pub fn desired(&self, module: &str) -> DesiredState {
-        self.inner.lock().own.get(module).map(|entry| entry.desired.clone()).unwrap_or_default()
+        self.inner
+            .lock()
+            .own
+            .get(module)
+            .map(|entry| entry.desired.clone())
+            .unwrap_or_default()
     }
 
     /// What is shown of a module here.
     pub fn own(&self, module: &str) -> Option<Snapshot> {
-        self.inner.lock().own.get(module).map(|entry| entry.shown.snapshot.clone())
+        self.inner
+            .lock()
+            .own
+            .get(module)
+            .map(|entry| entry.shown.snapshot.clone())
     }
 
     /// The number of the latest change here.
@@ -341,7 +451,14 @@ impl StatusStore {
     /// Everything here, with the number of its latest change.
     pub fn all(&self) -> (u64, BTreeMap<String, Shown>) {
         let inner = self.inner.lock();
-        (inner.version, inner.own.iter().map(|(name, entry)| (name.clone(), entry.shown.clone())).collect())
+        (
+            inner.version,
+            inner
+                .own
+                .iter()
+                .map(|(name, entry)| (name.clone(), entry.shown.clone()))
+                .collect(),
+        )
     }
 
     /// What another node says, if it ever did.
@@ -352,7 +469,13 @@ impl StatusStore {
     /// Digest of the configuration that another node runs a module with.
     pub fn config_of(&self, node: NodeId, module: &str) -> Option<String> {
         let inner = self.inner.lock();
-        let config = &inner.others.get(&node)?.modules.get(module)?.snapshot.config;
+        let config = &inner
+            .others
+            .get(&node)?
+            .modules
+            .get(module)?
+            .snapshot
+            .config;
         Some(config.clone()).filter(|config| !config.is_empty())
     }
 
@@ -365,14 +488,21 @@ impl StatusStore {
     pub fn heard(&self, node: NodeId, other: RemoteStatus) {
         let mut inner = self.inner.lock();
         let Inner { own, others, .. } = &mut *inner;
-        let served = |all: &RemoteStatus, name: &String| all.modules.get(name).is_some_and(|shown| shown.snapshot.serves);
+        let served = |all: &RemoteStatus, name: &String| {
+            all.modules
+                .get(name)
+                .is_some_and(|shown| shown.snapshot.serves)
+        };
         for (name, entry) in own {
-            if others.get(&node).is_some_and(|before| served(before, name)) && !served(&other, name) {
+            if others.get(&node).is_some_and(|before| served(before, name)) && !served(&other, name)
+            {
                 entry.served_until = Some(SystemTime::now());
             }
         }
         // A node says everything again now and then.
-        let same = |before: &Arc<RemoteStatus>| before.modules == other.modules && before.digests == other.digests;
+        let same = |before: &Arc<RemoteStatus>| {
+            before.modules == other.modules && before.digests == other.digests
+        };
         inner.untold += u64::from(!inner.others.get(&node).is_some_and(same));
         inner.others.insert(node, Arc::new(other));
         drop(inner);

@@ -52,19 +52,32 @@ const AT_ONCE: Duration = Duration::from_millis(100);
 /// A primary that serves, as a candidate.
 fn party(me: NodeId, identity: &Identity, durable: bool) -> Candidate {
     let replica: replica::Replica = Replica::of(identity, &boot_now(), durable);
-    Candidate { node: me, replica, willing: true, serving: true }
+    Candidate {
+        node: me,
+        replica,
+        willing: true,
+        serving: true,
+    }
 }
 
 impl ClusterDecides {
     /// Nobody has answered for too long.
     fn held_too_long(whom: &str) -> LeadDecision {
-        let reason = format!("nobody answered whether this node may go on, for longer than replies may be held{whom}");
-        LeadDecision::Refused { cause: Cause::Unanswered, reason }
+        let reason = format!(
+            "nobody answered whether this node may go on, for longer than replies may be held{whom}"
+        );
+        LeadDecision::Refused {
+            cause: Cause::Unanswered,
+            reason,
+        }
     }
 
     /// Nobody has answered, and nobody waits for an answer any more.
     fn stops() -> LeadDecision {
-        LeadDecision::Refused { cause: Cause::Told, reason: "this node stops".into() }
+        LeadDecision::Refused {
+            cause: Cause::Told,
+            reason: "this node stops".into(),
+        }
     }
 }
 
@@ -77,16 +90,37 @@ impl Arbiter for ClusterDecides {
         self.pace.has_moved(identity)
     }
 
-    fn go_on_alone(&self, identity: &Identity, next: Uuid, silent: bool, ending: &dyn Fn() -> bool) -> LeadDecision {
+    fn go_on_alone(
+        &self,
+        identity: &Identity,
+        next: Uuid,
+        silent: bool,
+        ending: &dyn Fn() -> bool,
+    ) -> LeadDecision {
         let began = Instant::now();
         // The first waits for the others, then for an answer.
-        let until = began + if self.pace.leads() { self.hold } else { self.hold * 2 };
+        let until = began
+            + if self.pace.leads() {
+                self.hold
+            } else {
+                self.hold * 2
+            };
         // No other directory of the module may go on with the secondary when this one goes on without it.
         match self.pace.together(identity, until, ending) {
             GroupStep::Asks => {}
-            GroupStep::Joins { generation, superseded } => return LeadDecision::Joined { generation, superseded },
+            GroupStep::Joins {
+                generation,
+                superseded,
+            } => {
+                return LeadDecision::Joined {
+                    generation,
+                    superseded,
+                };
+            }
             GroupStep::Refused(cause, reason) => return LeadDecision::Refused { cause, reason },
-            GroupStep::Late(engine) => return Self::held_too_long(&format!(" (the engine {engine} does not)")),
+            GroupStep::Late(engine) => {
+                return Self::held_too_long(&format!(" (the engine {engine} does not)"));
+            }
             GroupStep::Ends => return Self::stops(),
         }
         let late = !silent || began.elapsed() > AT_ONCE;
@@ -104,7 +138,10 @@ impl Arbiter for ClusterDecides {
                 tracing::info!(?by, %next, "may go on alone");
                 LeadDecision::Granted { superseded }
             }
-            arbiter::Outcome::Refused { reason } => LeadDecision::Refused { cause: Cause::Superseded, reason },
+            arbiter::Outcome::Refused { reason } => LeadDecision::Refused {
+                cause: Cause::Superseded,
+                reason,
+            },
             arbiter::Outcome::Cancelled => Self::stops(),
             arbiter::Outcome::HeldTooLong => Self::held_too_long(""),
         }
@@ -162,8 +199,14 @@ impl ConsistencyGroup {
     pub fn of(run: &Path, engines: &[String], place: usize) -> ConsistencyGroup {
         match engines {
             [] | [_] => ConsistencyGroup::Alone,
-            [_, others @ ..] if place == 0 => ConsistencyGroup::Leads { run: run.to_owned(), others: others.to_vec() },
-            [first, ..] => ConsistencyGroup::Follows { run: run.to_owned(), first: first.clone() },
+            [_, others @ ..] if place == 0 => ConsistencyGroup::Leads {
+                run: run.to_owned(),
+                others: others.to_vec(),
+            },
+            [first, ..] => ConsistencyGroup::Follows {
+                run: run.to_owned(),
+                first: first.clone(),
+            },
         }
     }
 
@@ -174,19 +217,38 @@ impl ConsistencyGroup {
 
     /// The first has gone on from where this one is.
     pub fn has_moved(&self, identity: &Identity) -> bool {
-        let ConsistencyGroup::Follows { run, first } = self else { return false };
-        let seen = control::call::<View>(run, first, &Request::Watch { seen: 0, wait_ms: 0 }, CALL);
-        let Some(theirs) = seen.ok().and_then(|view| view.identity) else { return false };
+        let ConsistencyGroup::Follows { run, first } = self else {
+            return false;
+        };
+        let seen = control::call::<View>(
+            run,
+            first,
+            &Request::Watch {
+                seen: 0,
+                wait_ms: 0,
+            },
+            CALL,
+        );
+        let Some(theirs) = seen.ok().and_then(|view| view.identity) else {
+            return false;
+        };
         theirs.current != identity.current && theirs.history.contains(&identity.current)
     }
 
     /// Waits until all engines of the module are of one mind, at most until `until`.
-    pub fn together(&self, identity: &Identity, until: Instant, ending: &dyn Fn() -> bool) -> GroupStep {
+    pub fn together(
+        &self,
+        identity: &Identity,
+        until: Instant,
+        ending: &dyn Fn() -> bool,
+    ) -> GroupStep {
         let from = identity.current;
         match self {
             ConsistencyGroup::Alone => GroupStep::Asks,
             ConsistencyGroup::Leads { run, others } => {
-                let told = others.iter().find_map(|name| wait(name, until, ending, || let_go(run, name, from)));
+                let told = others
+                    .iter()
+                    .find_map(|name| wait(name, until, ending, || let_go(run, name, from)));
                 told.unwrap_or(GroupStep::Asks)
             }
             ConsistencyGroup::Follows { run, first } => {
@@ -202,7 +264,12 @@ impl ConsistencyGroup {
 }
 
 /// Until `done` says so; else why not.
-fn wait(name: &str, until: Instant, ending: &dyn Fn() -> bool, mut done: impl FnMut() -> bool) -> Option<GroupStep> {
+fn wait(
+    name: &str,
+    until: Instant,
+    ending: &dyn Fn() -> bool,
+    mut done: impl FnMut() -> bool,
+) -> Option<GroupStep> {
     while !done() {
         if ending() {
             return Some(GroupStep::Ends);
@@ -229,11 +296,16 @@ fn let_go(run: &Path, name: &str, from: Uuid) -> bool {
 /// What the first says; none: to be asked again.
 fn join(run: &Path, first: &str, from: Uuid) -> Option<GroupStep> {
     let answer = control::call::<Renewed>(run, first, &Request::Renew { from }, CALL);
-    let answer = answer.inspect_err(|failure| tracing::debug!(first, %failure, "asked for the next generation")).ok()?;
+    let answer = answer
+        .inspect_err(|failure| tracing::debug!(first, %failure, "asked for the next generation"))
+        .ok()?;
     if let Some(why) = answer.refused {
         return Some(GroupStep::Refused(answer.cause.unwrap_or_default(), why));
     }
-    Some(GroupStep::Joins { generation: answer.generation?, superseded: answer.superseded })
+    Some(GroupStep::Joins {
+        generation: answer.generation?,
+        superseded: answer.superseded,
+    })
 }
 
 #[cfg(test)]
@@ -260,7 +332,10 @@ mod tests {
     fn one_directory_asks_at_once() {
         let pace = ConsistencyGroup::of(Path::new("/nowhere"), &["m".into()], 0);
         assert_eq!((&pace, pace.leads()), (&ConsistencyGroup::Alone, true));
-        assert_eq!(together(&pace, &Identity::create("m"), Duration::ZERO), GroupStep::Asks);
+        assert_eq!(
+            together(&pace, &Identity::create("m"), Duration::ZERO),
+            GroupStep::Asks
+        );
     }
 
     #[test]
@@ -281,7 +356,12 @@ mod tests {
         // The third one is gone.
         let pace = ConsistencyGroup::of(temp.path(), &names(), 0);
         assert_eq!(together(&pace, &identity, LONG), GroupStep::Asks);
-        assert_eq!(*told.lock().unwrap(), [Request::Degrade { from: identity.current }]);
+        assert_eq!(
+            *told.lock().unwrap(),
+            [Request::Degrade {
+                from: identity.current
+            }]
+        );
     }
 
     #[test]
@@ -291,8 +371,14 @@ mod tests {
         let _wal = Control::start(temp.path(), "m:wal", no).unwrap();
         let pace = ConsistencyGroup::of(temp.path(), &names(), 0);
         let identity = Identity::create("m");
-        assert_eq!(together(&pace, &identity, Duration::from_millis(30)), GroupStep::Late("m:wal".into()));
-        assert_eq!(pace.together(&identity, Instant::now() + LONG, &|| true), GroupStep::Ends);
+        assert_eq!(
+            together(&pace, &identity, Duration::from_millis(30)),
+            GroupStep::Late("m:wal".into())
+        );
+        assert_eq!(
+            pace.together(&identity, Instant::now() + LONG, &|| true),
+            GroupStep::Ends
+        );
     }
 
     #[test]
@@ -310,17 +396,28 @@ mod tests {
         .unwrap();
         let pace = ConsistencyGroup::of(temp.path(), &names(), 1);
         assert!(!pace.leads());
-        assert_eq!(together(&pace, &mine, LONG), GroupStep::Joins { generation: next, superseded: vec![between] });
+        assert_eq!(
+            together(&pace, &mine, LONG),
+            GroupStep::Joins {
+                generation: next,
+                superseded: vec![between]
+            }
+        );
     }
 
     #[test]
     fn others_stop_where_the_first_may_not_go_on() {
         let temp = tempfile::tempdir().unwrap();
-        let refused = |_: Value| Ok(json!({ "generation": null, "refused": "b serves", "cause": "superseded" }));
+        let refused = |_: Value| {
+            Ok(json!({ "generation": null, "refused": "b serves", "cause": "superseded" }))
+        };
         let _first = Control::start(temp.path(), "m", refused).unwrap();
         let pace = ConsistencyGroup::of(temp.path(), &names(), 2);
         let step = together(&pace, &Identity::create("m:logs"), LONG);
-        assert_eq!(step, GroupStep::Refused(Cause::Superseded, "b serves".into()));
+        assert_eq!(
+            step,
+            GroupStep::Refused(Cause::Superseded, "b serves".into())
+        );
     }
 
     #[test]
@@ -328,7 +425,10 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let pace = ConsistencyGroup::of(temp.path(), &names(), 1);
         let identity = Identity::create("m:wal");
-        assert_eq!(together(&pace, &identity, Duration::from_millis(30)), GroupStep::Late("m".into()));
+        assert_eq!(
+            together(&pace, &identity, Duration::from_millis(30)),
+            GroupStep::Late("m".into())
+        );
         assert!(!pace.has_moved(&identity));
     }
 
@@ -340,7 +440,10 @@ mod tests {
         let served = Arc::new(Mutex::new(first.clone()));
         let serving = served.clone();
         let _first = Control::start(temp.path(), "m", move |_: Value| {
-            Ok(json!(View { identity: Some(serving.lock().unwrap().clone()), ..View::default() }))
+            Ok(json!(View {
+                identity: Some(serving.lock().unwrap().clone()),
+                ..View::default()
+            }))
         })
         .unwrap();
         let pace = ConsistencyGroup::of(temp.path(), &names(), 1);
@@ -348,6 +451,9 @@ mod tests {
         first.begin(Uuid::new_v4(), &[], "boot".into());
         *served.lock().unwrap() = first;
         assert!(pace.has_moved(&mine));
-        assert!(!pace.has_moved(&Identity::create("m:wal")), "another history");
+        assert!(
+            !pace.has_moved(&Identity::create("m:wal")),
+            "another history"
+        );
     }
 }

@@ -40,7 +40,14 @@ struct Known {
 impl Known {
     fn new(names: Vec<String>) -> Known {
         let views = vec![None; names.len()];
-        Known { names, members: Vec::new(), views, ended: Vec::new(), told: Arc::default(), version: 0 }
+        Known {
+            names,
+            members: Vec::new(),
+            views,
+            ended: Vec::new(),
+            told: Arc::default(),
+            version: 0,
+        }
     }
 
     /// What the daemon is told.
@@ -48,12 +55,15 @@ impl Known {
         match news {
             News::View(view) => {
                 self.views[place] = Some(*view);
-                self.view().filter(|_| self.ended.is_empty()).map(|view| News::View(Box::new(view)))
+                self.view()
+                    .filter(|_| self.ended.is_empty())
+                    .map(|view| News::View(Box::new(view)))
             }
             News::Ended(ended) => {
                 self.ended.push((place, ended));
                 if self.ended.len() == self.names.len() {
-                    let all: Vec<Ended> = self.ended.iter().map(|(_, ended)| ended.clone()).collect();
+                    let all: Vec<Ended> =
+                        self.ended.iter().map(|(_, ended)| ended.clone()).collect();
                     return Some(News::Ended(self::ended(&all)));
                 }
                 self.end_others();
@@ -67,7 +77,10 @@ impl Known {
         let all: Vec<View> = self.views.iter().cloned().collect::<Option<_>>()?;
         self.version += 1;
         let view = together(&all, &self.names)?;
-        Some(View { version: self.version, ..view })
+        Some(View {
+            version: self.version,
+            ..view
+        })
     }
 
     /// One may have ended before the others were known.
@@ -80,12 +93,21 @@ impl Known {
     /// Without one of its directories nobody has use for the others. In order where the first ended in order; else at once: an
     /// application that still runs keeps them from leaving.
     fn end_others(&self) {
-        let others: Vec<Engine> = self.members.iter().filter(|member| !member.is_over()).cloned().collect();
+        let others: Vec<Engine> = self
+            .members
+            .iter()
+            .filter(|member| !member.is_over())
+            .cloned()
+            .collect();
         match self.ended.as_slice() {
-            ended if !ended.iter().all(|(_, ended)| matches!(ended, Ended::Clean)) => others.iter().for_each(Engine::kill),
+            ended if !ended.iter().all(|(_, ended)| matches!(ended, Ended::Clean)) => {
+                others.iter().for_each(Engine::kill)
+            }
             [_] if !self.told.load(SeqCst) => {
                 others.iter().for_each(Engine::terminate);
-                let late = std::thread::Builder::new().name("engine-end".into()).spawn(move || end_late(&others));
+                let late = std::thread::Builder::new()
+                    .name("engine-end".into())
+                    .spawn(move || end_late(&others));
                 if let Err(why) = late {
                     tracing::warn!(%why, "engines that do not end are not killed");
                 }
@@ -100,14 +122,21 @@ fn end_late(others: &[Engine]) {
     let until = Instant::now() + FOLLOW;
     for other in others {
         if !other.wait(until.saturating_duration_since(Instant::now())) {
-            tracing::warn!(engine = other.module(), "it did not end with its module and is killed");
+            tracing::warn!(
+                engine = other.module(),
+                "it did not end with its module and is killed"
+            );
             other.kill();
         }
     }
 }
 
 /// Where the news of one engine go.
-fn teller(known: &Arc<Mutex<Known>>, place: usize, news: &Arc<dyn Fn(News) + Send + Sync>) -> impl Fn(News) + Send + use<> {
+fn teller(
+    known: &Arc<Mutex<Known>>,
+    place: usize,
+    news: &Arc<dyn Fn(News) + Send + Sync>,
+) -> impl Fn(News) + Send + use<> {
     let (known, news) = (known.clone(), news.clone());
     move |one| {
         // Under the lock, so that news arrive in their order.
@@ -129,7 +158,8 @@ impl Group {
         let news: Arc<dyn Fn(News) + Send + Sync> = Arc::new(news);
         let known = Arc::new(Mutex::new(Known::new(names)));
         let mut members: Vec<Engine> = Vec::new();
-        let memory = WriteOrder::memory(specs.len()).map_err(|why| super::process::failed(&specs[0].module, why))?;
+        let memory = WriteOrder::memory(specs.len())
+            .map_err(|why| super::process::failed(&specs[0].module, why))?;
         for (place, spec) in specs.iter().enumerate() {
             match Engine::start(home, spec, &memory, teller(&known, place, &news)) {
                 Ok(engine) => {
@@ -147,21 +177,39 @@ impl Group {
         }
         let known = known.lock();
         known.look();
-        Ok(Group { run: home.run.clone(), members, told: known.told.clone() })
+        Ok(Group {
+            run: home.run.clone(),
+            members,
+            told: known.told.clone(),
+        })
     }
 
     /// Those that an earlier daemon started, if all live. Where some are missing, what is left of them is ended.
-    pub fn find(home: &Home, engines: &[String], names: Vec<String>, news: impl Fn(News) + Send + Sync + 'static) -> Option<(Group, View)> {
+    pub fn find(
+        home: &Home,
+        engines: &[String],
+        names: Vec<String>,
+        news: impl Fn(News) + Send + Sync + 'static,
+    ) -> Option<(Group, View)> {
         let news: Arc<dyn Fn(News) + Send + Sync> = Arc::new(news);
         let known = Arc::new(Mutex::new(Known::new(names)));
         let mut found = Vec::new();
         for (place, engine) in engines.iter().enumerate() {
-            found.extend(Engine::find(home, engine, teller(&known, place, &news)).map(|found| (place, found)));
+            found.extend(
+                Engine::find(home, engine, teller(&known, place, &news))
+                    .map(|found| (place, found)),
+            );
         }
-        let members: Vec<Engine> = found.iter().map(|(_, (engine, _))| engine.clone()).collect();
+        let members: Vec<Engine> = found
+            .iter()
+            .map(|(_, (engine, _))| engine.clone())
+            .collect();
         if members.len() < engines.len() {
             for engine in &members {
-                tracing::warn!(engine = engine.module(), "another engine of its module is gone: it is ended");
+                tracing::warn!(
+                    engine = engine.module(),
+                    "another engine of its module is gone: it is ended"
+                );
                 engine.kill();
                 engine.wait(FOLLOW);
             }
@@ -174,7 +222,14 @@ impl Group {
         }
         known.look();
         let view = known.view()?;
-        Some((Group { run: home.run.clone(), members, told: known.told.clone() }, view))
+        Some((
+            Group {
+                run: home.run.clone(),
+                members,
+                told: known.told.clone(),
+            },
+            view,
+        ))
     }
 
     /// Their processes.
@@ -189,7 +244,11 @@ impl Group {
 
     /// Asks each; all are asked, whatever one answers. The first failure.
     pub fn call_all(&self, request: &Request) -> Result<(), Failure> {
-        let answers: Vec<_> = self.members.iter().map(|member| super::call::<Confirmed>(&self.run, member.module(), request)).collect();
+        let answers: Vec<_> = self
+            .members
+            .iter()
+            .map(|member| super::call::<Confirmed>(&self.run, member.module(), request))
+            .collect();
         answers.into_iter().try_for_each(|answer| answer.map(drop))
     }
 
@@ -221,20 +280,32 @@ const LEFT: &str = "primary_left";
 
 /// One view of all, in the order of the directories; `names` are theirs. None: there is no engine.
 pub fn together(views: &[View], names: &[String]) -> Option<View> {
-    let [first, others @ ..] = views else { return None };
+    let [first, others @ ..] = views else {
+        return None;
+    };
     if others.is_empty() {
-        return Some(View { identities: vec![first.identity.clone()], ..first.clone() });
+        return Some(View {
+            identities: vec![first.identity.clone()],
+            ..first.clone()
+        });
     }
     let place = spokesman(views);
     let speaks = &views[place];
-    let holding = views.iter().filter_map(|view| view.holding.clone()).max_by(|a, b| a.seconds.total_cmp(&b.seconds));
+    let holding = views
+        .iter()
+        .filter_map(|view| view.holding.clone())
+        .max_by(|a, b| a.seconds.total_cmp(&b.seconds));
     Some(View {
         version: first.version,
         pid: first.pid,
         program_version: first.program_version.clone(),
         role: first.role.clone(),
         state: speaks.state,
-        data: views.iter().map(|view| view.data).max_by_key(|data| rank(*data)).unwrap_or(first.data),
+        data: views
+            .iter()
+            .map(|view| view.data)
+            .max_by_key(|data| rank(*data))
+            .unwrap_or(first.data),
         reason: reason(views, names, place),
         reason_code: speaks.reason_code.clone(),
         cause: speaks.cause,
@@ -250,7 +321,11 @@ pub fn together(views: &[View], names: &[String]) -> Option<View> {
         kept: views.iter().flat_map(|view| view.kept.clone()).collect(),
         identity: first.identity.clone(),
         identities: views.iter().map(|view| view.identity.clone()).collect(),
-        directories: views.iter().zip(names).map(|(view, name)| directory(view, name)).collect(),
+        directories: views
+            .iter()
+            .zip(names)
+            .map(|(view, name)| directory(view, name))
+            .collect(),
     })
 }
 
@@ -265,19 +340,33 @@ fn spokesman(views: &[View]) -> usize {
             State::Wait if view.reason_code == LEFT && !all_left => 0,
             State::Wait => 3,
         };
-        (view.ending().is_some() || view.follow_refused(), state, view.holding.is_some())
+        (
+            view.ending().is_some() || view.follow_refused(),
+            state,
+            view.holding.is_some(),
+        )
     };
     // Of equals the first.
-    (0..views.len()).rev().max_by_key(|&place| weight(&views[place])).unwrap_or(0)
+    (0..views.len())
+        .rev()
+        .max_by_key(|&place| weight(&views[place]))
+        .unwrap_or(0)
 }
 
 /// With the directory that it is about, where the others are not the same.
 fn reason(views: &[View], names: &[String], place: usize) -> String {
     let speaks = &views[place];
-    if views.iter().all(|view| view.reason_code == speaks.reason_code && view.state == speaks.state) {
+    if views
+        .iter()
+        .all(|view| view.reason_code == speaks.reason_code && view.state == speaks.state)
+    {
         return speaks.reason.clone();
     }
-    format!("{} (directory {})", speaks.reason, names.get(place).map_or("?", String::as_str))
+    format!(
+        "{} (directory {})",
+        speaks.reason,
+        names.get(place).map_or("?", String::as_str)
+    )
 }
 
 fn rank(data: Data) -> u8 {
@@ -303,7 +392,10 @@ fn directory(view: &View, name: &str) -> Directory {
 
 /// How the module's engines ended: the first failure counts.
 pub fn ended(all: &[Ended]) -> Ended {
-    all.iter().find(|ended| **ended != Ended::Clean).cloned().unwrap_or(Ended::Clean)
+    all.iter()
+        .find(|ended| **ended != Ended::Clean)
+        .cloned()
+        .unwrap_or(Ended::Clean)
 }
 
 #[cfg(test)]
@@ -328,9 +420,13 @@ mod tests {
     fn nothing_is_told_before_all_have_spoken() {
         let mut known = two();
         assert!(known.take(1, news(State::Prim)).is_none());
-        let Some(News::View(first)) = known.take(0, news(State::Prim)) else { panic!("told") };
+        let Some(News::View(first)) = known.take(0, news(State::Prim)) else {
+            panic!("told")
+        };
         assert!(first.in_sync && first.identities.len() == 2 && first.directories.len() == 2);
-        let Some(News::View(second)) = known.take(1, news(State::Alone)) else { panic!("told") };
+        let Some(News::View(second)) = known.take(1, news(State::Alone)) else {
+            panic!("told")
+        };
         assert!(!second.in_sync && second.version > first.version);
     }
 
@@ -339,9 +435,21 @@ mod tests {
         let mut known = two();
         known.take(0, news(State::Prim));
         known.take(1, news(State::Prim));
-        assert!(known.take(1, News::Ended(Ended::Failed(Cause::Failed, "killed".into()))).is_none());
-        assert!(known.take(0, news(State::Alone)).is_none(), "what is left of it is no module");
-        let Some(News::Ended(ended)) = known.take(0, News::Ended(Ended::Clean)) else { panic!("told") };
+        assert!(
+            known
+                .take(
+                    1,
+                    News::Ended(Ended::Failed(Cause::Failed, "killed".into()))
+                )
+                .is_none()
+        );
+        assert!(
+            known.take(0, news(State::Alone)).is_none(),
+            "what is left of it is no module"
+        );
+        let Some(News::Ended(ended)) = known.take(0, News::Ended(Ended::Clean)) else {
+            panic!("told")
+        };
         assert_eq!(ended, Ended::Failed(Cause::Failed, "killed".into()));
     }
 
@@ -384,8 +492,16 @@ mod tests {
 
     /// The same in both orders, but for whose words they are.
     fn either(one: View, other: View, fits: impl Fn(&View) -> bool) {
-        assert!(fits(&both(one.clone(), other.clone())), "{:?}", both(one.clone(), other.clone()));
-        assert!(fits(&both(other.clone(), one.clone())), "{:?}", both(other, one));
+        assert!(
+            fits(&both(one.clone(), other.clone())),
+            "{:?}",
+            both(one.clone(), other.clone())
+        );
+        assert!(
+            fits(&both(other.clone(), one.clone())),
+            "{:?}",
+            both(other, one)
+        );
     }
 
     #[test]
@@ -397,26 +513,49 @@ mod tests {
     fn one_engine_speaks_for_itself() {
         let one = prim();
         let seen = together(std::slice::from_ref(&one), &names()[..1]).unwrap();
-        assert_eq!(seen, View { identities: vec![None], ..one });
+        assert_eq!(
+            seen,
+            View {
+                identities: vec![None],
+                ..one
+            }
+        );
     }
 
     #[test]
     fn all_in_sync_is_in_sync() {
         let seen = both(prim(), prim());
-        assert!(seen.in_sync && seen.session && seen.serving && seen.state == State::Prim && seen.reason == "in sync");
+        assert!(
+            seen.in_sync
+                && seen.session
+                && seen.serving
+                && seen.state == State::Prim
+                && seen.reason == "in sync"
+        );
         assert!(both(second(), second()).in_sync);
     }
 
     #[test]
     fn one_alone_is_alone() {
-        either(prim(), alone(), |seen| seen.state == State::Alone && !seen.in_sync && !seen.session);
+        either(prim(), alone(), |seen| {
+            seen.state == State::Alone && !seen.in_sync && !seen.session
+        });
         assert_eq!(both(prim(), alone()).reason, "peer silent (directory wal)");
     }
 
     #[test]
     fn one_that_holds_holds_all() {
-        let holding = View { holding: Some(Holding { seconds: 1.0, reason: "silent".into() }), in_sync: false, ..prim() };
-        either(prim(), holding.clone(), |seen| seen.holding.is_some() && seen.state == State::Prim && !seen.in_sync);
+        let holding = View {
+            holding: Some(Holding {
+                seconds: 1.0,
+                reason: "silent".into(),
+            }),
+            in_sync: false,
+            ..prim()
+        };
+        either(prim(), holding.clone(), |seen| {
+            seen.holding.is_some() && seen.state == State::Prim && !seen.in_sync
+        });
         // The first has gone on, the other has not yet: nobody is told that it goes on.
         either(alone(), holding, |seen| seen.holding.is_some());
     }
@@ -424,54 +563,117 @@ mod tests {
     #[test]
     fn one_without_a_session_is_without() {
         let cut = view("secondary", State::Wait, "peer_silent");
-        either(second(), cut, |seen| seen.state == State::Wait && !seen.session && !seen.in_sync && seen.reason_code == "peer_silent");
+        either(second(), cut, |seen| {
+            seen.state == State::Wait
+                && !seen.session
+                && !seen.in_sync
+                && seen.reason_code == "peer_silent"
+        });
     }
 
     #[test]
     fn the_primary_left_when_it_left_everywhere() {
         let left = view("secondary", State::Wait, LEFT);
-        either(left.clone(), second(), |seen| seen.reason_code != LEFT && !seen.session);
-        either(left.clone(), view("secondary", State::Wait, "peer_silent"), |seen| seen.reason_code == "peer_silent");
+        either(left.clone(), second(), |seen| {
+            seen.reason_code != LEFT && !seen.session
+        });
+        either(
+            left.clone(),
+            view("secondary", State::Wait, "peer_silent"),
+            |seen| seen.reason_code == "peer_silent",
+        );
         assert_eq!(both(left.clone(), left).reason_code, LEFT);
     }
 
     #[test]
     fn one_that_does_not_serve_yet_does_not_serve() {
-        either(prim(), View { serving: false, ..alone() }, |seen| !seen.serving);
+        either(
+            prim(),
+            View {
+                serving: false,
+                ..alone()
+            },
+            |seen| !seen.serving,
+        );
     }
 
     #[test]
     fn one_that_may_not_go_on_may_not() {
-        let refused = View { cause: Some(Cause::Superseded), ..view("primary", State::Wait, "failed") };
+        let refused = View {
+            cause: Some(Cause::Superseded),
+            ..view("primary", State::Wait, "failed")
+        };
         let ends = |view: &View| view.ending() == Some(Cause::Superseded);
         either(alone(), refused.clone(), ends);
-        either(View { holding: Some(Holding { seconds: 9.0, reason: String::new() }), ..prim() }, refused, ends);
+        either(
+            View {
+                holding: Some(Holding {
+                    seconds: 9.0,
+                    reason: String::new(),
+                }),
+                ..prim()
+            },
+            refused,
+            ends,
+        );
     }
 
     #[test]
     fn one_that_turned_its_primary_away_did() {
-        let refused = View { cause: Some(Cause::PrimaryRefused), ..view("secondary", State::Wait, "newer") };
+        let refused = View {
+            cause: Some(Cause::PrimaryRefused),
+            ..view("secondary", State::Wait, "newer")
+        };
         either(second(), refused.clone(), View::follow_refused);
-        either(view("secondary", State::Wait, "peer_silent"), refused, View::follow_refused);
+        either(
+            view("secondary", State::Wait, "peer_silent"),
+            refused,
+            View::follow_refused,
+        );
     }
 
     #[test]
     fn one_that_is_over_is_over() {
-        either(prim(), View { over: true, ..prim() }, |seen| seen.over);
+        either(
+            prim(),
+            View {
+                over: true,
+                ..prim()
+            },
+            |seen| seen.over,
+        );
     }
 
     #[test]
     fn the_worst_data_counts() {
-        either(second(), View { data: Data::Inconsistent, ..second() }, |seen| seen.data == Data::Inconsistent);
-        either(View { data: Data::Outdated, ..second() }, View { data: Data::Inconsistent, ..second() }, |seen| {
-            seen.data == Data::Inconsistent
-        });
+        either(
+            second(),
+            View {
+                data: Data::Inconsistent,
+                ..second()
+            },
+            |seen| seen.data == Data::Inconsistent,
+        );
+        either(
+            View {
+                data: Data::Outdated,
+                ..second()
+            },
+            View {
+                data: Data::Inconsistent,
+                ..second()
+            },
+            |seen| seen.data == Data::Inconsistent,
+        );
     }
 
     #[test]
     fn the_first_failure_is_the_modules() {
         let failed = |why: &str| Ended::Failed(Cause::Failed, why.into());
         assert_eq!(ended(&[Ended::Clean, Ended::Clean]), Ended::Clean);
-        assert_eq!(ended(&[Ended::Clean, failed("x"), failed("y")]), failed("x"));
+        assert_eq!(
+            ended(&[Ended::Clean, failed("x"), failed("y")]),
+            failed("x")
+        );
     }
 }

@@ -29,11 +29,26 @@ use std::time::Duration;
 const ANSWER: Duration = Duration::from_secs(25);
 
 /// Asks the engine of `module`.
-pub fn call<A: DeserializeOwned>(run: &Path, module: &str, request: &Request) -> Result<A, Failure> {
+pub fn call<A: DeserializeOwned>(
+    run: &Path,
+    module: &str,
+    request: &Request,
+) -> Result<A, Failure> {
     fsrepl::node::control::call(run, module, request, ANSWER)
 }
 
 /// Lets the engine record a change of its replica; on disk when this returns.
-pub fn record(run: &Path, module: &str, change: &fsrepl::node::change::Change) -> Result<(), Failure> {
-    call::<Recorded>(run, module, &Request::Record { change: change.clone() }).map(drop)
+pub fn record(
+    run: &Path,
+    module: &str,
+    change: &fsrepl::node::change::Change,
+) -> Result<(), Failure> {
+    call::<Recorded>(
+        run,
+        module,
+        &Request::Record {
+            change: change.clone(),
+        },
+    )
+    .map(drop)
 }

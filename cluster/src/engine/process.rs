@@ -101,38 +101,91 @@ impl Home {
 
 /// What the engine of `module` says, if it lives.
 fn look(home: &Home, module: &str) -> Option<View> {
-    control::call(&home.run, module, &Request::Watch { seen: 0, wait_ms: 0 }, Duration::from_secs(5)).ok()
+    control::call(
+        &home.run,
+        module,
+        &Request::Watch {
+            seen: 0,
+            wait_ms: 0,
+        },
+        Duration::from_secs(5),
+    )
+    .ok()
 }
 
 pub(super) fn failed(module: &str, why: impl std::fmt::Display) -> Failure {
-    Failure::new(FailureKind::Failed, format!("cannot start the engine of {module}"), why.to_string(), "see its log and `understudy log`")
+    Failure::new(
+        FailureKind::Failed,
+        format!("cannot start the engine of {module}"),
+        why.to_string(),
+        "see its log and `understudy log`",
+    )
 }
 
 impl Engine {
     /// Starts one. `news` is told everything until the end, from a thread of its own.
-    pub fn start(home: &Home, spec: &EngineSpec, memory: &OwnedFd, news: impl Fn(News) + Send + 'static) -> Result<Engine, Failure> {
+    pub fn start(
+        home: &Home,
+        spec: &EngineSpec,
+        memory: &OwnedFd,
+        news: impl Fn(News) + Send + 'static,
+    ) -> Result<Engine, Failure> {
         let module = spec.name().to_owned();
         fs::create_dir_all(&home.run).map_err(|why| failed(&module, why))?;
         let text = serde_json::to_vec_pretty(spec).map_err(|why| failed(&module, why))?;
         forget_end(&home.run, &module);
-        let (path, stdin) = hand_over(&home.spec(&module), &text).map_err(|why| failed(&module, why))?;
+        let (path, stdin) =
+            hand_over(&home.spec(&module), &text).map_err(|why| failed(&module, why))?;
         let log = open_log(&home.log(&module)).map_err(|why| failed(&module, why))?;
         let mut command = Command::new(&home.program);
-        command.arg("--state").arg(&home.state).arg("--run").arg(&home.run).arg("engine").arg(&path);
-        let stdout = if spec.write_order { memory.try_clone().map_err(|why| failed(&module, why))?.into() } else { Stdio::null() };
-        command.stdin(stdin).stdout(stdout).stderr(log).current_dir("/");
+        command
+            .arg("--state")
+            .arg(&home.state)
+            .arg("--run")
+            .arg(&home.run)
+            .arg("engine")
+            .arg(&path);
+        let stdout = if spec.write_order {
+            memory
+                .try_clone()
+                .map_err(|why| failed(&module, why))?
+                .into()
+        } else {
+            Stdio::null()
+        };
+        command
+            .stdin(stdin)
+            .stdout(stdout)
+            .stderr(log)
+            .current_dir("/");
         // A session of its own: what is sent to the daemon's terminal or group is not for it.
         command.process_group(0);
         let child = command.spawn().map_err(|why| failed(&module, why))?;
-        let engine = Engine { run: home.run.clone(), module, pid: child.id(), over: Arc::default() };
-        engine.follow(Some(child), news).map_err(|why| failed(spec.name(), why))?;
+        let engine = Engine {
+            run: home.run.clone(),
+            module,
+            pid: child.id(),
+            over: Arc::default(),
+        };
+        engine
+            .follow(Some(child), news)
+            .map_err(|why| failed(spec.name(), why))?;
         Ok(engine)
     }
 
     /// The engine of `module` that an earlier daemon started, if it lives.
-    pub fn find(home: &Home, module: &str, news: impl Fn(News) + Send + 'static) -> Option<(Engine, View)> {
+    pub fn find(
+        home: &Home,
+        module: &str,
+        news: impl Fn(News) + Send + 'static,
+    ) -> Option<(Engine, View)> {
         let view = look(home, module)?;
-        let engine = Engine { run: home.run.clone(), module: module.to_owned(), pid: view.pid, over: Arc::default() };
+        let engine = Engine {
+            run: home.run.clone(),
+            module: module.to_owned(),
+            pid: view.pid,
+            over: Arc::default(),
+        };
         engine.follow(None, news).ok()?;
         Some((engine, view))
     }
@@ -159,11 +212,13 @@ impl Engine {
 
     fn follow(&self, child: Option<Child>, news: impl Fn(News) + Send + 'static) -> io::Result<()> {
         let engine = self.clone();
-        std::thread::Builder::new().name("engine".into()).spawn(move || {
-            let ended = engine.watch(child, &news);
-            engine.over.store(true, SeqCst);
-            news(News::Ended(ended));
-        })?;
+        std::thread::Builder::new()
+            .name("engine".into())
+            .spawn(move || {
+                let ended = engine.watch(child, &news);
+                engine.over.store(true, SeqCst);
+                news(News::Ended(ended));
+            })?;
         Ok(())
     }
 
@@ -173,8 +228,17 @@ impl Engine {
             if let Some(ended) = self.ended(&mut child) {
                 return ended;
             }
-            let asked = Request::Watch { seen, wait_ms: POLL.as_millis() as u64 };
-            let view: Option<View> = control::call(&self.run, &self.module, &asked, POLL + Duration::from_secs(10)).ok();
+            let asked = Request::Watch {
+                seen,
+                wait_ms: POLL.as_millis() as u64,
+            };
+            let view: Option<View> = control::call(
+                &self.run,
+                &self.module,
+                &asked,
+                POLL + Duration::from_secs(10),
+            )
+            .ok();
             match view.filter(|view| view.pid == self.pid) {
                 Some(view) => {
                     (seen, silent) = (view.version, None);
@@ -196,7 +260,9 @@ impl Engine {
                 Ok(None) => None,
                 Ok(Some(status)) if status.success() => Some(Ended::Clean),
                 // It had no time to say why, or no room.
-                Ok(Some(status)) => Some(said().unwrap_or_else(|| Ended::Failed(Cause::Failed, status.to_string()))),
+                Ok(Some(status)) => {
+                    Some(said().unwrap_or_else(|| Ended::Failed(Cause::Failed, status.to_string())))
+                }
                 Err(why) => Some(Ended::Failed(Cause::Failed, why.to_string())),
             },
             None if self.lives() => None,
@@ -251,16 +317,24 @@ fn pid(number: u32) -> Option<Pid> {
 }
 
 fn is_zombie(number: u32) -> bool {
-    let Ok(stat) = fs::read_to_string(format!("/proc/{number}/stat")) else { return true };
-    stat.rsplit_once(')').is_some_and(|(_, rest)| rest.trim_start().starts_with('Z'))
+    let Ok(stat) = fs::read_to_string(format!("/proc/{number}/stat")) else {
+        return true;
+    };
+    stat.rsplit_once(')')
+        .is_some_and(|(_, rest)| rest.trim_start().starts_with('Z'))
 }
 
 /// Where the engine reads its specification, and its stdin. A module fails over with a full run directory as well: then it is in
 /// memory of its own.
 fn hand_over(file: &Path, text: &[u8]) -> io::Result<(PathBuf, Stdio)> {
-    let Err(why) = fs::write(file, text) else { return Ok((file.to_owned(), Stdio::null())) };
+    let Err(why) = fs::write(file, text) else {
+        return Ok((file.to_owned(), Stdio::null()));
+    };
     tracing::warn!(%why, file = %file.display(), "the engine gets its specification another way");
-    let mut memory = File::from(rustix::fs::memfd_create("engine", rustix::fs::MemfdFlags::CLOEXEC)?);
+    let mut memory = File::from(rustix::fs::memfd_create(
+        "engine",
+        rustix::fs::MemfdFlags::CLOEXEC,
+    )?);
     memory.write_all(text)?;
     Ok(("/proc/self/fd/0".into(), memory.into()))
 }
@@ -268,7 +342,11 @@ fn hand_over(file: &Path, text: &[u8]) -> io::Result<(PathBuf, Stdio)> {
 /// Without a place for its log an engine runs all the same.
 fn open_log(path: &Path) -> io::Result<File> {
     let grown = fs::metadata(path).is_ok_and(|found| found.len() > LOG_MOST);
-    let opened = if grown { begin_anew(path) } else { File::options().create(true).append(true).open(path) };
+    let opened = if grown {
+        begin_anew(path)
+    } else {
+        File::options().create(true).append(true).open(path)
+    };
     opened.or_else(|why| {
         tracing::warn!(%why, file = %path.display(), "the engine runs without a log");
         File::options().write(true).open("/dev/null")
@@ -313,10 +391,20 @@ fn file(run: &Path, engine: &str) -> PathBuf {
 
 /// By the engine, as the last that it does.
 pub fn write_end(run: &Path, engine: &str, failure: &Failure) {
-    let end = End { schema: 1, pid: std::process::id(), cause: failure.cause, why: failure.to_string() };
-    let (path, fresh) = (file(run, engine), run.join(format!("{engine}.engine.end.new")));
-    let written =
-        serde_json::to_vec(&end).map_err(Into::into).and_then(|text| fs::write(&fresh, text)).and_then(|()| fs::rename(&fresh, path));
+    let end = End {
+        schema: 1,
+        pid: std::process::id(),
+        cause: failure.cause,
+        why: failure.to_string(),
+    };
+    let (path, fresh) = (
+        file(run, engine),
+        run.join(format!("{engine}.engine.end.new")),
+    );
+    let written = serde_json::to_vec(&end)
+        .map_err(Into::into)
+        .and_then(|text| fs::write(&fresh, text))
+        .and_then(|()| fs::rename(&fresh, path));
     if let Err(why) = written {
         tracing::warn!(%why, "why this engine ends can only be read here");
         let _ = fs::remove_file(fresh);
@@ -357,16 +445,34 @@ mod tests {
         open_log(&path).unwrap().write_all(b"new").unwrap();
         open_log(&path).unwrap().write_all(b"er").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"newer");
-        assert_eq!(fs::metadata(run.path().join("m:wal.engine.log.1")).unwrap().len(), LOG_MOST + 1);
+        assert_eq!(
+            fs::metadata(run.path().join("m:wal.engine.log.1"))
+                .unwrap()
+                .len(),
+            LOG_MOST + 1
+        );
     }
 
     #[test]
     fn only_this_run_counts() {
         let (run, me) = (tempfile::tempdir().unwrap(), std::process::id());
-        let refused = Failure::new(FailureKind::Refused, "cannot go on alone", "b serves", "").because(Cause::Superseded);
+        let refused = Failure::new(FailureKind::Refused, "cannot go on alone", "b serves", "")
+            .because(Cause::Superseded);
         write_end(run.path(), "m", &refused);
-        assert_eq!(read_end(run.path(), "m", me), Some(Ended::Failed(Cause::Superseded, "cannot go on alone: b serves".into())));
-        assert_eq!((read_end(run.path(), "m", me + 1), read_end(run.path(), "m:wal", me)), (None, None));
+        assert_eq!(
+            read_end(run.path(), "m", me),
+            Some(Ended::Failed(
+                Cause::Superseded,
+                "cannot go on alone: b serves".into()
+            ))
+        );
+        assert_eq!(
+            (
+                read_end(run.path(), "m", me + 1),
+                read_end(run.path(), "m:wal", me)
+            ),
+            (None, None)
+        );
         forget_end(run.path(), "m");
         assert_eq!(read_end(run.path(), "m", me), None);
     }

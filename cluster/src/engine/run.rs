@@ -6,7 +6,9 @@ use super::process::specification;
 use super::spec::{EngineSpec, RoleSpec, SCHEMA};
 use crate::arbiter::{ClusterArbiter, QuorumClient, Settings};
 use crate::net::{Identity, Serials};
-use fsrepl::node::options::{Ack, Begin, Clustered, Dial, Listen, MountOptions, Outcome, Places, ReceiveOptions, WriteOrder};
+use fsrepl::node::options::{
+    Ack, Begin, Clustered, Dial, Listen, MountOptions, Outcome, Places, ReceiveOptions, WriteOrder,
+};
 use fsrepl::node::{primary, receive};
 use fsrepl::report::{Failure, FailureKind, Reporter};
 use fsrepl::wire::keys::{Auth, KeyError, KeyRing};
@@ -21,7 +23,8 @@ pub fn run(spec: &Path, places: Places, report: Reporter) -> Outcome {
     fsrepl::sys::patient(std::time::Duration::from_micros(50));
     let spec = read(spec)?;
     let run = places.run.clone();
-    serve(&spec, places, report).inspect_err(|failure| super::process::write_end(&run, spec.name(), failure))
+    serve(&spec, places, report)
+        .inspect_err(|failure| super::process::write_end(&run, spec.name(), failure))
 }
 
 fn serve(spec: &EngineSpec, places: Places, report: Reporter) -> Outcome {
@@ -30,10 +33,16 @@ fn serve(spec: &EngineSpec, places: Places, report: Reporter) -> Outcome {
     let auth = Auth::Keys(keys.clone());
     match &spec.role {
         RoleSpec::Primary(begin) => {
-            let begin = Begin { generation: begin.generation, superseded: begin.superseded.clone(), accepted: begin.accepted };
+            let begin = Begin {
+                generation: begin.generation,
+                superseded: begin.superseded.clone(),
+                accepted: begin.accepted,
+            };
             primary::run(primary(spec, keys, places, begin, write_order)?, report)
         }
-        RoleSpec::Secondary { discard } => receive::run(secondary(spec, auth, places, *discard, write_order), report),
+        RoleSpec::Secondary { discard } => {
+            receive::run(secondary(spec, auth, places, *discard, write_order), report)
+        }
     }
 }
 
@@ -59,7 +68,10 @@ fn read(path: &Path) -> Result<EngineSpec, Failure> {
     let text = std::fs::read(path).map_err(|why| unusable(path, why))?;
     let spec: EngineSpec = serde_json::from_slice(&text).map_err(|why| unusable(path, why))?;
     if spec.schema != SCHEMA {
-        return Err(unusable(path, format!("it has schema {}, not {SCHEMA}", spec.schema)));
+        return Err(unusable(
+            path,
+            format!("it has schema {}, not {SCHEMA}", spec.schema),
+        ));
     }
     Ok(spec)
 }
@@ -71,7 +83,12 @@ pub fn ring(file: &Path) -> Result<KeyRing, Failure> {
 
 fn no_key(why: KeyError) -> Failure {
     let cure = "make one with `understudy keygen FILE`, and give all nodes the same file";
-    Failure::new(FailureKind::Usage, "cannot use the key file", why.to_string(), cure)
+    Failure::new(
+        FailureKind::Usage,
+        "cannot use the key file",
+        why.to_string(),
+        cure,
+    )
 }
 
 fn arbiter(spec: &EngineSpec, keys: KeyRing, state: &Path) -> Result<ClusterArbiter, Failure> {
@@ -91,18 +108,39 @@ fn arbiter(spec: &EngineSpec, keys: KeyRing, state: &Path) -> Result<ClusterArbi
 
 /// Whom to ask when the quorum is another one than at the start: the daemon writes it into the specification. A witness that came to a
 /// running pair was asked by the other node only, and both served.
-fn instead(spec: EngineSpec, keys: KeyRing, places: Places) -> Box<dyn Fn() -> Option<ClusterArbiter> + Send + Sync> {
+fn instead(
+    spec: EngineSpec,
+    keys: KeyRing,
+    places: Places,
+) -> Box<dyn Fn() -> Option<ClusterArbiter> + Send + Sync> {
     Box::new(move || {
         let quorum = read(&specification(&places.run, spec.name())).ok()?.quorum;
         if quorum == spec.quorum {
             return None;
         }
-        let asked = arbiter(&EngineSpec { quorum, ..spec.clone() }, keys.clone(), &places.state);
-        asked.inspect_err(|why| tracing::error!(%why, "the new quorum cannot be asked, the former one is")).ok()
+        let asked = arbiter(
+            &EngineSpec {
+                quorum,
+                ..spec.clone()
+            },
+            keys.clone(),
+            &places.state,
+        );
+        asked
+            .inspect_err(
+                |why| tracing::error!(%why, "the new quorum cannot be asked, the former one is"),
+            )
+            .ok()
     })
 }
 
-fn primary(spec: &EngineSpec, keys: KeyRing, places: Places, begin: Begin, write_order: WriteOrder) -> Result<MountOptions, Failure> {
+fn primary(
+    spec: &EngineSpec,
+    keys: KeyRing,
+    places: Places,
+    begin: Begin,
+    write_order: WriteOrder,
+) -> Result<MountOptions, Failure> {
     let arbiter = ClusterDecides {
         arbiter: arbiter(spec, keys.clone(), &places.state)?,
         instead: instead(spec.clone(), keys.clone(), places.clone()),
@@ -111,13 +149,19 @@ fn primary(spec: &EngineSpec, keys: KeyRing, places: Places, begin: Begin, write
         pace: ConsistencyGroup::of(&places.run, &spec.engines, spec.place),
         hold: spec.profile.hold,
     };
-    let dial = Networks { engine: spec.name().to_owned(), peer: spec.peer_name.clone(), addresses: spec.replication_addresses.clone() };
+    let dial = Networks {
+        engine: spec.name().to_owned(),
+        peer: spec.peer_name.clone(),
+        addresses: spec.replication_addresses.clone(),
+    };
     Ok(MountOptions {
         dir: spec.directory.clone(),
         to: None,
         auth: Auth::Keys(keys),
         name: spec.name().to_owned(),
-        ack: spec.ack.unwrap_or(if spec.durable { Ack::Disk } else { Ack::Memory }),
+        ack: spec
+            .ack
+            .unwrap_or(if spec.durable { Ack::Disk } else { Ack::Memory }),
         alone: true,
         exclude: spec.exclude.clone(),
         low_latency: spec.low_latency,
@@ -127,11 +171,22 @@ fn primary(spec: &EngineSpec, keys: KeyRing, places: Places, begin: Begin, write
         passthrough: false,
         resync_max_rate: spec.resync_max_rate.unwrap_or(0),
         places,
-        clustered: Some(Clustered { arbiter: Arc::new(arbiter), dial: Arc::new(dial), begin, write_order }),
+        clustered: Some(Clustered {
+            arbiter: Arc::new(arbiter),
+            dial: Arc::new(dial),
+            begin,
+            write_order,
+        }),
     })
 }
 
-fn secondary(spec: &EngineSpec, auth: Auth, places: Places, discard: bool, write_order: WriteOrder) -> ReceiveOptions {
+fn secondary(
+    spec: &EngineSpec,
+    auth: Auth,
+    places: Places,
+    discard: bool,
+    write_order: WriteOrder,
+) -> ReceiveOptions {
     ReceiveOptions {
         dir: spec.directory.clone(),
         listen: Listen::Handed(spec.peer_addresses.iter().map(SocketAddr::ip).collect()),

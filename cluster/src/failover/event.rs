@@ -305,7 +305,10 @@ pub enum Timer {
 impl Action {
     /// Done by the machine itself.
     pub fn internal(self) -> bool {
-        matches!(self, Action::Count | Action::Rest | Action::ThenStop | Action::After(_))
+        matches!(
+            self,
+            Action::Count | Action::Rest | Action::ThenStop | Action::After(_)
+        )
     }
 
     /// For the document.

@@ -40,7 +40,11 @@ impl Step {
 
     /// What follows from it, for people.
     pub fn consequence(&self) -> String {
-        self.actions.iter().map(|action| action.words()).collect::<Vec<_>>().join(", ")
+        self.actions
+            .iter()
+            .map(|action| action.words())
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 }
 
@@ -62,9 +66,22 @@ impl Machine {
     }
 
     /// With another table: tests try known-bad ones.
-    pub fn with_rows(rows: Arc<[Row]>, node: NodeId, peer_name: &str, policy: Policy, now: Moment) -> Machine {
+    pub fn with_rows(
+        rows: Arc<[Row]>,
+        node: NodeId,
+        peer_name: &str,
+        policy: Policy,
+        now: Moment,
+    ) -> Machine {
         let view = View::new(node, policy, now);
-        Machine { rows, peer_name: peer_name.to_owned(), view, deadline: None, reason: "stopped".to_owned(), code: "stopped" }
+        Machine {
+            rows,
+            peer_name: peer_name.to_owned(),
+            view,
+            deadline: None,
+            reason: "stopped".to_owned(),
+            code: "stopped",
+        }
     }
 
     /// A daemon that starts anew finds the module as it is: the engine and the application went on without it.
@@ -118,7 +135,10 @@ impl Machine {
         if self.deadline.is_some_and(|deadline| now >= deadline) {
             self.deadline = None;
             if self.view.phase == Phase::Starting {
-                self.view.trouble = Some(Trouble { of: Culprit::Application, why: "the application did not start in time".into() });
+                self.view.trouble = Some(Trouble {
+                    of: Culprit::Application,
+                    why: "the application did not start in time".into(),
+                });
             }
             self.fire(Trigger::Timeout, &mut steps);
         }
@@ -237,21 +257,48 @@ impl Machine {
     fn remember(&mut self, event: &Event) {
         let departs = self.view.phase.departing();
         let known = &mut self.view.trouble;
-        let trouble = |of: Culprit, why: &str| Some(Trouble { of, why: why.to_owned() });
+        let trouble = |of: Culprit, why: &str| {
+            Some(Trouble {
+                of,
+                why: why.to_owned(),
+            })
+        };
         match event {
             // What fails while it is being stopped is no trouble.
-            Event::AppFailed(_) | Event::CheckFailed(..) | Event::EngineDied(_) | Event::FollowRefused(_) if departs => {}
+            Event::AppFailed(_)
+            | Event::CheckFailed(..)
+            | Event::EngineDied(_)
+            | Event::FollowRefused(_)
+                if departs => {}
             Event::AppFailed(why) => *known = trouble(Culprit::Application, why),
-            Event::CheckFailed(name, _) => *known = trouble(Culprit::Check, &format!("check {name} fails")),
-            Event::EngineDied(why) | Event::FollowRefused(why) => *known = trouble(Culprit::Copy, why),
+            Event::CheckFailed(name, _) => {
+                *known = trouble(Culprit::Check, &format!("check {name} fails"))
+            }
+            Event::EngineDied(why) | Event::FollowRefused(why) => {
+                *known = trouble(Culprit::Copy, why)
+            }
             Event::AppStarted
-            | Event::Command(Command::Start | Command::Stop | Command::StopAll | Command::Restart | Command::Promote(_)) => *known = None,
+            | Event::Command(
+                Command::Start
+                | Command::Stop
+                | Command::StopAll
+                | Command::Restart
+                | Command::Promote(_),
+            ) => *known = None,
             Event::InSync | Event::EngineUp | Event::Replication(true)
-                if known.as_ref().is_some_and(|trouble| trouble.of == Culprit::Copy) =>
+                if known
+                    .as_ref()
+                    .is_some_and(|trouble| trouble.of == Culprit::Copy) =>
             {
                 *known = None
             }
-            Event::ChecksWell if known.as_ref().is_some_and(|trouble| trouble.of == Culprit::Check) => *known = None,
+            Event::ChecksWell
+                if known
+                    .as_ref()
+                    .is_some_and(|trouble| trouble.of == Culprit::Check) =>
+            {
+                *known = None
+            }
             _ => {}
         }
     }
@@ -292,7 +339,9 @@ impl Machine {
     }
 
     fn fire(&mut self, trigger: Trigger, steps: &mut Vec<Step>) {
-        let fits = |row: &&Row| row.on == trigger && row.from.contains(&self.view.phase) && (row.when.test)(&self.view);
+        let fits = |row: &&Row| {
+            row.on == trigger && row.from.contains(&self.view.phase) && (row.when.test)(&self.view)
+        };
         let Some(&row) = self.rows.iter().find(fits) else {
             // An engine that died was in sync until the peer is told otherwise by what follows.
             return;
@@ -300,7 +349,8 @@ impl Machine {
         let from = self.view.phase;
         let to = row.to.unwrap_or(from);
         // What only says again what is known is no step.
-        if to == from && row.code == self.code && row.actions.iter().all(|action| action.internal()) {
+        if to == from && row.code == self.code && row.actions.iter().all(|action| action.internal())
+        {
             self.internal(row.actions);
             return;
         }
@@ -313,13 +363,29 @@ impl Machine {
             self.enter(to);
         }
         self.internal(row.actions);
-        let actions = row.actions.iter().copied().filter(|action| !action.internal()).collect();
-        steps.push(Step { from, to, state: to.state(self.view.in_sync), actions, reason, reason_code: row.code });
+        let actions = row
+            .actions
+            .iter()
+            .copied()
+            .filter(|action| !action.internal())
+            .collect();
+        steps.push(Step {
+            from,
+            to,
+            state: to.state(self.view.in_sync),
+            actions,
+            reason,
+            reason_code: row.code,
+        });
     }
 
     fn enter(&mut self, to: Phase) {
         let view = &mut self.view;
-        if to == Phase::Waiting || to == Phase::Stopped || to == Phase::HandOffer || to == Phase::StopSeal {
+        if to == Phase::Waiting
+            || to == Phase::Stopped
+            || to == Phase::HandOffer
+            || to == Phase::StopSeal
+        {
             // The engine is gone or about to.
             view.in_sync = false;
             view.replication = false;
@@ -345,7 +411,9 @@ impl Machine {
                 Action::Count => self.view.restart_budget.count(now),
                 Action::Rest => self.view.rest_until = now + self.view.policy.rest(),
                 Action::ThenStop => self.view.then_stop = true,
-                Action::After(Timer::Pause) => self.deadline = Some(self.view.restart_budget.not_before()),
+                Action::After(Timer::Pause) => {
+                    self.deadline = Some(self.view.restart_budget.not_before())
+                }
                 Action::After(timer) => self.deadline = Some(now + self.view.policy.time(*timer)),
                 _ => {}
             }
@@ -354,13 +422,29 @@ impl Machine {
 
     fn words(&self, template: &str) -> String {
         let view = &self.view;
-        let word = view.accept.or_else(|| view.needed()).map_or("nothing", |accept| accept.word());
-        let pause = view.restart_budget.not_before().saturating_sub(view.now).as_secs_f64().ceil();
+        let word = view
+            .accept
+            .or_else(|| view.needed())
+            .map_or("nothing", |accept| accept.word());
+        let pause = view
+            .restart_budget
+            .not_before()
+            .saturating_sub(view.now)
+            .as_secs_f64()
+            .ceil();
         let check = view.check.as_deref().unwrap_or(&view.why);
         template
             .replace("{peer}", &self.peer_name)
-            .replace("{quorum}", view.quorum().replace("node", &self.peer_name).as_str())
-            .replace("{trouble}", view.trouble.as_ref().map_or("failed too often", |trouble| &trouble.why))
+            .replace(
+                "{quorum}",
+                view.quorum().replace("node", &self.peer_name).as_str(),
+            )
+            .replace(
+                "{trouble}",
+                view.trouble
+                    .as_ref()
+                    .map_or("failed too often", |trouble| &trouble.why),
+            )
             .replace("{why}", &view.why)
             .replace("{word}", word)
             .replace("{pause}", &pause.to_string())

@@ -153,7 +153,12 @@ impl Phase {
             Phase::Prim => State::Prim,
             Phase::Starting | Phase::Restarting | Phase::Pausing if in_sync => State::Prim,
             Phase::HandStop | Phase::HandSeal | Phase::StopApp if in_sync => State::Prim,
-            Phase::Starting | Phase::Restarting | Phase::Pausing | Phase::HandStop | Phase::HandSeal | Phase::StopApp => State::Alone,
+            Phase::Starting
+            | Phase::Restarting
+            | Phase::Pausing
+            | Phase::HandStop
+            | Phase::HandSeal
+            | Phase::StopApp => State::Alone,
             Phase::Joining | Phase::Second | Phase::Leaving => State::Second,
         }
     }
@@ -169,14 +174,32 @@ impl Phase {
 
     /// The engine is, or is becoming, a primary that takes operations.
     pub fn leads(self) -> bool {
-        use Phase::{Alone, HandSeal, HandStop, Pausing, Prim, Promoting, Restarting, Returning, Starting, StopApp};
-        matches!(self, Promoting | Starting | Alone | Prim | Restarting | Pausing | HandStop | HandSeal | Returning | StopApp)
+        use Phase::{
+            Alone, HandSeal, HandStop, Pausing, Prim, Promoting, Restarting, Returning, Starting,
+            StopApp,
+        };
+        matches!(
+            self,
+            Promoting
+                | Starting
+                | Alone
+                | Prim
+                | Restarting
+                | Pausing
+                | HandStop
+                | HandSeal
+                | Returning
+                | StopApp
+        )
     }
 
     /// On the way to stop, or handing over: would not take the lead.
     pub fn departing(self) -> bool {
         use Phase::{HandOffer, HandSeal, HandStop, Leaving, StopApp, StopSeal, Stopped};
-        matches!(self, Stopped | HandStop | HandSeal | HandOffer | StopApp | StopSeal | Leaving)
+        matches!(
+            self,
+            Stopped | HandStop | HandSeal | HandOffer | StopApp | StopSeal | Leaving
+        )
     }
 }
 
@@ -285,14 +308,26 @@ impl RestartBudget {
 
     /// How many within `window`.
     pub fn within(&self, now: Moment, window: Duration) -> usize {
-        self.failures.iter().filter(|&&at| now.saturating_sub(at) < window).count()
+        self.failures
+            .iter()
+            .filter(|&&at| now.saturating_sub(at) < window)
+            .count()
     }
 
     /// The application is not started again before: after a first failure at once.
     pub fn not_before(&self) -> Moment {
-        let Some(&last) = self.failures.last() else { return Moment::ZERO };
-        let again = self.failures.windows(2).rev().take_while(|pair| pair[1].saturating_sub(pair[0]) < IN_A_ROW).count();
-        let doubled = again.checked_sub(1).map_or(Duration::ZERO, |times| PAUSE * (1 << times.min(10)));
+        let Some(&last) = self.failures.last() else {
+            return Moment::ZERO;
+        };
+        let again = self
+            .failures
+            .windows(2)
+            .rev()
+            .take_while(|pair| pair[1].saturating_sub(pair[0]) < IN_A_ROW)
+            .count();
+        let doubled = again
+            .checked_sub(1)
+            .map_or(Duration::ZERO, |times| PAUSE * (1 << times.min(10)));
         last + doubled.min(PAUSE_MOST)
     }
 

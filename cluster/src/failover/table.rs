@@ -2,13 +2,14 @@
 //! A row on `Look` is taken whenever it holds; one that changes nothing but the reason stays where it is.
 
 use super::Phase::{
-    self, Alone, Asking, Fencing, HandOffer, HandSeal, HandStop, Joining, Leaving, Pausing, Prim, Promoting, Restarting, Returning, Second,
-    Starting, StopApp, StopSeal, Stopped, Waiting,
+    self, Alone, Asking, Fencing, HandOffer, HandSeal, HandStop, Joining, Leaving, Pausing, Prim,
+    Promoting, Restarting, Returning, Second, Starting, StopApp, StopSeal, Stopped, Waiting,
 };
 use super::event::Action::{
-    self, AddAddresses, After, AnswerErrors, Ask, Count, CreateSet, FencePeer, Follow, FollowKeeping, KillApplication, Leave, Offer,
-    Overrule, PromoteEngine, RecordOutdated, Refuse, RemoveAddresses, Rest, Seal, StartApplication, StopAcknowledging, StopApplication,
-    StopAsking, StopEngine, ThenStop,
+    self, AddAddresses, After, AnswerErrors, Ask, Count, CreateSet, FencePeer, Follow,
+    FollowKeeping, KillApplication, Leave, Offer, Overrule, PromoteEngine, RecordOutdated, Refuse,
+    RemoveAddresses, Rest, Seal, StartApplication, StopAcknowledging, StopApplication, StopAsking,
+    StopEngine, ThenStop,
 };
 use super::event::{Timer, Trigger};
 use super::view::Guard;
@@ -49,7 +50,9 @@ macro_rules! rows_of {
 /// The application is served, or about to be.
 const SERVES: &[Phase] = &[Starting, Alone, Prim, Restarting, Pausing];
 /// The engine takes operations.
-const LEADS: &[Phase] = &[Starting, Alone, Prim, Restarting, Pausing, HandStop, HandSeal, Returning, StopApp];
+const LEADS: &[Phase] = &[
+    Starting, Alone, Prim, Restarting, Pausing, HandStop, HandSeal, Returning, StopApp,
+];
 const FOLLOWS: &[Phase] = &[Joining, Second];
 
 /// Another server was put in this one's place: nothing is served here, and nothing of here is used.
@@ -283,7 +286,15 @@ const WAIT_ROWS: &[Row] = rows_of![
 
 /// All rows, in order.
 pub fn rows() -> Vec<Row> {
-    [REPLACED_ROWS, COMMANDS_ROWS, LEAD_ROWS, HANDOVER_ROWS, FOLLOW_ROWS, WAIT_ROWS].concat()
+    [
+        REPLACED_ROWS,
+        COMMANDS_ROWS,
+        LEAD_ROWS,
+        HANDOVER_ROWS,
+        FOLLOW_ROWS,
+        WAIT_ROWS,
+    ]
+    .concat()
 }
 
 /// What `docs/failover.md` says. A test keeps the file the same.
@@ -292,7 +303,11 @@ pub fn document(rows: &[Row]) -> String {
     text.push_str("## Diagram\n\n```mermaid\nstateDiagram-v2\n");
     for phase in Phase::ALL {
         let (alone, synced) = (phase.state(false).word(), phase.state(true).word());
-        let shown = if alone == synced { alone.to_owned() } else { format!("{alone}/{synced}") };
+        let shown = if alone == synced {
+            alone.to_owned()
+        } else {
+            format!("{alone}/{synced}")
+        };
         let _ = writeln!(text, "    {phase:?}: {phase:?} ({shown})");
     }
     text.push_str("    [*] --> Stopped\n");
@@ -309,15 +324,25 @@ pub fn document(rows: &[Row]) -> String {
     for ((from, to), labels) in edges {
         let _ = writeln!(text, "    {from:?} --> {to:?}: {}", labels.join(", "));
     }
-    text.push_str("```\n\n## Table\n\nFirst match wins. “(holds)” rows are taken whenever they hold.\n\n");
-    text.push_str("| in | event | and | next | actions | reason | code |\n|---|---|---|---|---|---|---|\n");
+    text.push_str(
+        "```\n\n## Table\n\nFirst match wins. “(holds)” rows are taken whenever they hold.\n\n",
+    );
+    text.push_str(
+        "| in | event | and | next | actions | reason | code |\n|---|---|---|---|---|---|---|\n",
+    );
     for row in rows {
-        let from =
-            if row.from.len() == Phase::ALL.len() { "any".to_owned() } else { list(row.from.iter().map(|phase| format!("{phase:?}"))) };
+        let from = if row.from.len() == Phase::ALL.len() {
+            "any".to_owned()
+        } else {
+            list(row.from.iter().map(|phase| format!("{phase:?}")))
+        };
         let to = row.to.map_or("–".to_owned(), |phase| format!("{phase:?}"));
         let actions = list(row.actions.iter().map(|action| action.words().to_owned()));
         let (on, when, because, code) = (row.on.words(), row.when.words, row.because, row.code);
-        let _ = writeln!(text, "| {from} | {on} | {when} | {to} | {actions} | {because} | `{code}` |");
+        let _ = writeln!(
+            text,
+            "| {from} | {on} | {when} | {to} | {actions} | {because} | `{code}` |"
+        );
     }
     text
 }

@@ -23,8 +23,18 @@ fn pair() -> (Replica, Replica) {
 
 fn facts(node: u16, replica: &Replica, state: State) -> Facts {
     let serving = matches!(state, State::Alone | State::Prim);
-    let party = Candidate { node: NodeId(node), replica: replica.clone(), willing: state != State::Stop, serving };
-    Facts { party, state, offers: false, stops_all: false }
+    let party = Candidate {
+        node: NodeId(node),
+        replica: replica.clone(),
+        willing: state != State::Stop,
+        serving,
+    };
+    Facts {
+        party,
+        state,
+        offers: false,
+        stops_all: false,
+    }
 }
 
 /// Node 2 as secondary in sync with node 1.
@@ -72,7 +82,10 @@ fn document_is_current() {
         std::fs::write(path, &current).unwrap();
     }
     let written = std::fs::read_to_string(path).unwrap_or_default();
-    assert!(written == current, "docs/failover.md is not what the table says: UNDERSTUDY_BLESS=1 writes it");
+    assert!(
+        written == current,
+        "docs/failover.md is not what the table says: UNDERSTUDY_BLESS=1 writes it"
+    );
 }
 
 #[test]
@@ -82,34 +95,75 @@ fn every_row_can_be_told_apart_and_every_phase_left() {
     for row in &rows {
         assert!(!row.because.is_empty() && !row.code.is_empty());
         for from in row.from {
-            assert!(seen.insert((*from, row.on.words(), row.when.words)), "{from:?} {:?} {:?} twice", row.on, row.when.words);
+            assert!(
+                seen.insert((*from, row.on.words(), row.when.words)),
+                "{from:?} {:?} {:?} twice",
+                row.on,
+                row.when.words
+            );
         }
     }
     for phase in Phase::ALL {
-        assert!(rows.iter().any(|row| row.from.contains(&phase) && row.to.is_some_and(|to| to != phase)), "{phase:?} is never left");
-        assert!(phase == Phase::Stopped || rows.iter().any(|row| row.to == Some(phase)), "{phase:?} is never entered");
+        assert!(
+            rows.iter()
+                .any(|row| row.from.contains(&phase) && row.to.is_some_and(|to| to != phase)),
+            "{phase:?} is never left"
+        );
+        assert!(
+            phase == Phase::Stopped || rows.iter().any(|row| row.to == Some(phase)),
+            "{phase:?} is never entered"
+        );
     }
 }
 
 #[test]
 fn nothing_follows_a_row_that_always_fits() {
     let rows = table::rows();
-    for (at, row) in rows.iter().enumerate().filter(|(_, row)| row.when.words.is_empty()) {
+    for (at, row) in rows
+        .iter()
+        .enumerate()
+        .filter(|(_, row)| row.when.words.is_empty())
+    {
         for later in &rows[at + 1..] {
-            let hidden: Vec<_> = row.from.iter().filter(|phase| later.on == row.on && later.from.contains(phase)).collect();
-            assert!(hidden.is_empty(), "{} hides {} in {hidden:?}", row.code, later.code);
+            let hidden: Vec<_> = row
+                .from
+                .iter()
+                .filter(|phase| later.on == row.on && later.from.contains(phase))
+                .collect();
+            assert!(
+                hidden.is_empty(),
+                "{} hides {} in {hidden:?}",
+                row.code,
+                later.code
+            );
         }
     }
 }
 
 #[test]
 fn only_a_grant_or_an_operator_promotes() {
-    for row in table::rows().iter().filter(|row| row.to == Some(Phase::Promoting)) {
-        let word = row.actions.contains(&Action::Overrule) || row.actions.contains(&Action::CreateSet);
-        assert!(row.on == Trigger::Granted || row.on == Trigger::Promote && word, "{}", row.code);
+    for row in table::rows()
+        .iter()
+        .filter(|row| row.to == Some(Phase::Promoting))
+    {
+        let word =
+            row.actions.contains(&Action::Overrule) || row.actions.contains(&Action::CreateSet);
+        assert!(
+            row.on == Trigger::Granted || row.on == Trigger::Promote && word,
+            "{}",
+            row.code
+        );
     }
-    for row in table::rows().iter().filter(|row| row.actions.contains(&Action::Ask)) {
-        assert_eq!(row.actions.first(), Some(&Action::Seal), "{}: the old session is over before anybody is asked", row.code);
+    for row in table::rows()
+        .iter()
+        .filter(|row| row.actions.contains(&Action::Ask))
+    {
+        assert_eq!(
+            row.actions.first(),
+            Some(&Action::Seal),
+            "{}: the old session is over before anybody is asked",
+            row.code
+        );
     }
 }
 
@@ -124,8 +178,16 @@ fn fencing_keeps_its_order() {
         Action::StopEngine => 6,
         _ => 0,
     };
-    for row in table::rows().iter().filter(|row| row.to == Some(Phase::Fencing)) {
-        let places: Vec<_> = row.actions.iter().map(order).filter(|&place| place > 0).collect();
+    for row in table::rows()
+        .iter()
+        .filter(|row| row.to == Some(Phase::Fencing))
+    {
+        let places: Vec<_> = row
+            .actions
+            .iter()
+            .map(order)
+            .filter(|&place| place > 0)
+            .collect();
         assert!(places.is_sorted(), "{}: {:?}", row.code, row.actions);
         assert!(places.contains(&5), "{}", row.code);
     }
@@ -139,13 +201,22 @@ fn who_follows_a_node_that_does_not_serve_waits_and_can_be_promoted() {
     let (mut stale, _) = pair();
     stale.current = Some(Uuid::from_u128(0));
     let mut own = machine.view().replica.clone();
-    own.history = vec![crate::replica::Past { generation: Uuid::from_u128(0), led: false }];
+    own.history = vec![crate::replica::Past {
+        generation: Uuid::from_u128(0),
+        led: false,
+    }];
     own.yield_to(Uuid::from_u128(2));
     machine.on(at(100), Event::Replica(own));
     machine.on(at(110), Event::Replication(false));
     machine.on(at(120), Event::Peer(facts(1, &stale, State::Wait)));
-    assert_eq!((machine.phase(), machine.reason().1), (Phase::Waiting, "unusable"));
-    machine.on(at(200), Event::Command(Command::Promote(Some(Accept::Outdated))));
+    assert_eq!(
+        (machine.phase(), machine.reason().1),
+        (Phase::Waiting, "unusable")
+    );
+    machine.on(
+        at(200),
+        Event::Command(Command::Promote(Some(Accept::Outdated))),
+    );
     assert_eq!(machine.phase(), Phase::Promoting);
 }
 
@@ -160,8 +231,14 @@ fn two_that_serve_different_histories_say_so() {
     machine.on(at(110), Event::Replica(own));
     machine.on(at(110), Event::Degraded);
     machine.on(at(120), Event::Peer(facts(2, &other, State::Alone)));
-    assert_eq!((machine.phase(), machine.reason().1), (Phase::Alone, "split_serving"));
-    let steps = machine.on(at(200), Event::Command(Command::Promote(Some(Accept::Split))));
+    assert_eq!(
+        (machine.phase(), machine.reason().1),
+        (Phase::Alone, "split_serving")
+    );
+    let steps = machine.on(
+        at(200),
+        Event::Command(Command::Promote(Some(Accept::Split))),
+    );
     assert_eq!(actions(&steps), [Action::Overrule]);
 }
 
@@ -173,7 +250,13 @@ fn who_is_refused_while_it_stops_is_stopped() {
     machine.on(at(110), Event::AppStopped);
     assert_eq!(machine.phase(), Phase::StopSeal);
     let steps = machine.on(at(200), Event::Refused("newer data".into()));
-    assert_eq!((machine.phase(), actions(&steps)), (Phase::Stopped, vec![Action::RecordOutdated, Action::StopEngine]));
+    assert_eq!(
+        (machine.phase(), actions(&steps)),
+        (
+            Phase::Stopped,
+            vec![Action::RecordOutdated, Action::StopEngine]
+        )
+    );
 }
 
 /// Found by the simulator: the one that had handed over asked to lead again before the other began, and the swap was undone.
@@ -196,7 +279,13 @@ fn who_handed_over_does_not_ask_for_the_lead_again() {
     let mut heir = secondary(QuorumKind::Witness);
     heir.on(at(120), Event::Replication(false));
     let (mut gives, _) = pair();
-    heir.on(at(120), Event::Peer(Facts { offers: true, ..facts(1, &gives, State::Wait) }));
+    heir.on(
+        at(120),
+        Event::Peer(Facts {
+            offers: true,
+            ..facts(1, &gives, State::Wait)
+        }),
+    );
     heir.on(at(121), Event::Presence(Presence::Lost));
     heir.on(at(121), Event::Replica(other));
     assert_eq!(heir.phase(), Phase::Asking);
@@ -214,7 +303,10 @@ fn what_does_not_stop_while_fenced_is_answered_before_it_is_killed() {
     machine.on(at(110), Event::CheckFailed("sql".into(), OnFailure::Wait));
     assert_eq!(machine.phase(), Phase::Fencing);
     let steps = machine.on(at(61_000), Event::Tick);
-    assert_eq!(actions(&steps), [Action::AnswerErrors, Action::KillApplication]);
+    assert_eq!(
+        actions(&steps),
+        [Action::AnswerErrors, Action::KillApplication]
+    );
 }
 
 #[test]
@@ -259,7 +351,11 @@ fn a_swap_goes_step_by_step_and_can_be_given_up() {
     machine.on(at(310), Event::Consented);
     assert_eq!(machine.phase(), Phase::Waiting);
     given_up.on(at(10_000), Event::Tick);
-    assert_eq!(given_up.phase(), Phase::Asking, "nobody took it: leads again");
+    assert_eq!(
+        given_up.phase(),
+        Phase::Asking,
+        "nobody took it: leads again"
+    );
     let refused = given_up.on(at(10_010), Event::Command(Command::Swap));
     assert!(refused[0].refused() && refused[0].reason_code == "swap_not_ready");
 }
@@ -269,7 +365,10 @@ fn heir(policy: Policy) -> Machine {
     let mut machine = secondary(policy.kind);
     let (gives, _) = pair();
     machine.view_mut().policy = policy;
-    let mut offer = Facts { offers: true, ..facts(1, &gives, State::Wait) };
+    let mut offer = Facts {
+        offers: true,
+        ..facts(1, &gives, State::Wait)
+    };
     offer.party.willing = false;
     machine.on(at(100), Event::Peer(offer));
     machine.on(at(110), Event::Replication(false));
@@ -283,16 +382,35 @@ fn heir(policy: Policy) -> Machine {
 
 #[test]
 fn what_cannot_run_after_a_swap_goes_back_when_the_former_primary_is_in_sync() {
-    let policy = Policy { max_restarts: 0, ..Policy::new(QuorumKind::Witness, Profile::LAN) };
+    let policy = Policy {
+        max_restarts: 0,
+        ..Policy::new(QuorumKind::Witness, Profile::LAN)
+    };
     let mut machine = heir(policy);
     let steps = machine.on(at(200), Event::AppFailed("exit 1".into()));
-    assert_eq!((machine.phase(), actions(&steps)), (Phase::HandStop, vec![Action::StopApplication]));
+    assert_eq!(
+        (machine.phase(), actions(&steps)),
+        (Phase::HandStop, vec![Action::StopApplication])
+    );
     let steps = machine.on(at(210), Event::AppStopped);
-    assert_eq!((machine.phase(), actions(&steps)), (Phase::Returning, vec![Action::RemoveAddresses]));
-    assert_eq!(machine.phase().state(false), State::Wait, "nothing is served");
-    assert!(machine.facts().party.serving && !machine.facts().party.willing, "the peer can follow, and would not be handed it again");
+    assert_eq!(
+        (machine.phase(), actions(&steps)),
+        (Phase::Returning, vec![Action::RemoveAddresses])
+    );
+    assert_eq!(
+        machine.phase().state(false),
+        State::Wait,
+        "nothing is served"
+    );
+    assert!(
+        machine.facts().party.serving && !machine.facts().party.willing,
+        "the peer can follow, and would not be handed it again"
+    );
     let mut restarted = machine.clone();
-    assert_eq!(actions(&restarted.on(at(300), Event::Command(Command::Restart))), [Action::StartApplication]);
+    assert_eq!(
+        actions(&restarted.on(at(300), Event::Command(Command::Restart))),
+        [Action::StartApplication]
+    );
     let mut stopped = machine.clone();
     stopped.on(at(300), Event::Command(Command::Stop));
     assert_eq!(stopped.phase(), Phase::StopSeal);
@@ -302,21 +420,34 @@ fn what_cannot_run_after_a_swap_goes_back_when_the_former_primary_is_in_sync() {
     assert_eq!(machine.phase(), Phase::Returning);
     let (first, _) = pair();
     machine.on(at(500), Event::Peer(facts(1, &first, State::Second)));
-    assert_eq!(machine.phase(), Phase::Returning, "it follows, and has not everything yet");
+    assert_eq!(
+        machine.phase(),
+        Phase::Returning,
+        "it follows, and has not everything yet"
+    );
     let steps = machine.on(at(600), Event::InSync);
-    assert_eq!((machine.phase(), actions(&steps)), (Phase::HandSeal, vec![Action::Seal]));
+    assert_eq!(
+        (machine.phase(), actions(&steps)),
+        (Phase::HandSeal, vec![Action::Seal])
+    );
 }
 
 #[test]
 fn only_a_handover_is_given_back_and_only_to_who_would_take_it() {
-    let policy = Policy { max_restarts: 0, ..Policy::new(QuorumKind::Witness, Profile::LAN) };
+    let policy = Policy {
+        max_restarts: 0,
+        ..Policy::new(QuorumKind::Witness, Profile::LAN)
+    };
     let mut unwilling = heir(policy);
     let (gives, _) = pair();
     let mut given_up = facts(1, &gives, State::Wait);
     given_up.party.willing = false;
     unwilling.on(at(150), Event::Peer(given_up));
     unwilling.on(at(200), Event::AppFailed("exit 1".into()));
-    assert_eq!((unwilling.phase(), unwilling.reason().1), (Phase::StopApp, "exhausted"));
+    assert_eq!(
+        (unwilling.phase(), unwilling.reason().1),
+        (Phase::StopApp, "exhausted")
+    );
 
     let mut off = heir(policy);
     off.on(at(150), Event::Command(Command::Failover(false)));
@@ -339,25 +470,47 @@ fn a_replaced_server_serves_nothing_and_takes_no_word() {
     let told = || Event::Replaced("this server was replaced".into());
     let mut leads = primary(QuorumKind::None);
     let steps = leads.on(at(100), told());
-    assert_eq!((leads.phase(), leads.reason().0), (Phase::Fencing, "this server was replaced"));
+    assert_eq!(
+        (leads.phase(), leads.reason().0),
+        (Phase::Fencing, "this server was replaced")
+    );
     assert_eq!(actions(&steps).first(), Some(&Action::StopAcknowledging));
     leads.on(at(110), Event::AppStopped);
-    assert_eq!((leads.phase(), leads.reason()), (Phase::Waiting, ("this server was replaced", "replaced")));
+    assert_eq!(
+        (leads.phase(), leads.reason()),
+        (Phase::Waiting, ("this server was replaced", "replaced"))
+    );
     for wait in [200, 5_000, 100_000] {
         leads.on(at(wait), Event::Presence(Presence::Lost));
-        assert_eq!((leads.phase(), leads.reason().1), (Phase::Waiting, "replaced"), "also where nobody is heard");
+        assert_eq!(
+            (leads.phase(), leads.reason().1),
+            (Phase::Waiting, "replaced"),
+            "also where nobody is heard"
+        );
     }
-    let steps = leads.on(at(100_001), Event::Command(Command::Promote(Some(Accept::Outdated))));
+    let steps = leads.on(
+        at(100_001),
+        Event::Command(Command::Promote(Some(Accept::Outdated))),
+    );
     assert!(steps[0].refused() && steps[0].reason_code == "replaced");
     assert!(!leads.facts().party.willing);
     let mut follows = secondary(QuorumKind::Witness);
     let steps = follows.on(at(100), told());
-    assert_eq!((follows.phase(), actions(&steps)), (Phase::Waiting, vec![Action::StopEngine, Action::RecordOutdated]));
+    assert_eq!(
+        (follows.phase(), actions(&steps)),
+        (
+            Phase::Waiting,
+            vec![Action::StopEngine, Action::RecordOutdated]
+        )
+    );
     let mut asks = secondary(QuorumKind::Witness);
     asks.on(at(100), Event::Replication(false));
     asks.on(at(100), Event::Presence(Presence::Lost));
     asks.on(at(110), told());
-    assert_eq!((asks.phase(), asks.reason().1), (Phase::Waiting, "replaced"));
+    assert_eq!(
+        (asks.phase(), asks.reason().1),
+        (Phase::Waiting, "replaced")
+    );
 }
 
 #[test]
@@ -373,14 +526,23 @@ fn the_ladder_restarts_then_fails_over_then_stops() {
     }
     let mut alone = machine.clone();
     machine.on(at(180_000), Event::AppFailed("exit 1".into()));
-    assert_eq!((machine.phase(), machine.reason().1), (Phase::HandStop, "application_failed"));
+    assert_eq!(
+        (machine.phase(), machine.reason().1),
+        (Phase::HandStop, "application_failed")
+    );
     alone.on(at(180_000), Event::Holding("silent".into()));
     alone.on(at(180_010), Event::Degraded);
     alone.on(at(180_020), Event::AppFailed("exit 1".into()));
-    assert_eq!((alone.phase(), alone.reason().1), (Phase::StopApp, "exhausted"));
+    assert_eq!(
+        (alone.phase(), alone.reason().1),
+        (Phase::StopApp, "exhausted")
+    );
     let mut later = primary(QuorumKind::Witness);
     for day in 0..10 {
-        later.on(at(day * 86_400_000 + 100), Event::AppFailed("exit 1".into()));
+        later.on(
+            at(day * 86_400_000 + 100),
+            Event::AppFailed("exit 1".into()),
+        );
         assert_eq!(later.phase(), Phase::Restarting, "counts leave the window");
         later.on(at(day * 86_400_000 + 110), Event::AppStopped);
         later.on(at(day * 86_400_000 + 120), Event::AppStarted);
@@ -409,7 +571,10 @@ fn restarts_in_a_row_outlive_what_is_in_the_way_for_some_seconds() {
         }
         if machine.phase() == Phase::Pausing {
             assert!(
-                machine.reason().0.starts_with("the application failed again (the port is taken): starts in "),
+                machine
+                    .reason()
+                    .0
+                    .starts_with("the application failed again (the port is taken): starts in "),
                 "{:?}",
                 machine.reason()
             );
@@ -426,10 +591,17 @@ fn who_orders_something_does_not_wait_for_the_next_start() {
             machine.on(at(now), Event::AppFailed("exit 1".into()));
             machine.on(at(now + 10), Event::AppStopped);
         }
-        assert_eq!((machine.phase(), machine.reason().1), (Phase::Pausing, "restart_pause"));
+        assert_eq!(
+            (machine.phase(), machine.reason().1),
+            (Phase::Pausing, "restart_pause")
+        );
         machine
     };
-    for (command, next) in [(Command::Restart, Phase::Starting), (Command::Swap, Phase::HandStop), (Command::StopAll, Phase::StopApp)] {
+    for (command, next) in [
+        (Command::Restart, Phase::Starting),
+        (Command::Swap, Phase::HandStop),
+        (Command::StopAll, Phase::StopApp),
+    ] {
         let mut machine = pausing();
         let steps = machine.on(at(300), Event::Command(command));
         assert_eq!((machine.phase(), steps[0].refused()), (next, false));
@@ -441,9 +613,11 @@ fn who_orders_something_does_not_wait_for_the_next_start() {
 fn a_secondary_that_joins_stops_at_once_when_nothing_more_comes() {
     let (primary, _) = pair();
     for command in [Command::Stop, Command::StopAll] {
-        for end in
-            [Event::Peer(facts(1, &primary, State::Alone)), Event::Peer(facts(1, &primary, State::Stop)), Event::Presence(Presence::Lost)]
-        {
+        for end in [
+            Event::Peer(facts(1, &primary, State::Alone)),
+            Event::Peer(facts(1, &primary, State::Stop)),
+            Event::Presence(Presence::Lost),
+        ] {
             let mut machine = secondary(QuorumKind::Witness);
             machine.on(at(20), Event::Replication(false));
             assert_eq!(machine.phase(), Phase::Joining);
@@ -460,7 +634,12 @@ fn a_secondary_that_joins_stops_at_once_when_nothing_more_comes() {
 
 #[test]
 fn a_promotion_wants_the_word_for_what_is_lost() {
-    let mut machine = Machine::new(NodeId(2), "node1", Policy::new(QuorumKind::None, Profile::LAN), at(0));
+    let mut machine = Machine::new(
+        NodeId(2),
+        "node1",
+        Policy::new(QuorumKind::None, Profile::LAN),
+        at(0),
+    );
     let (_, mut own) = pair();
     own.reboot(false);
     machine.on(at(0), Event::Replica(own));
@@ -471,19 +650,39 @@ fn a_promotion_wants_the_word_for_what_is_lost() {
         let steps = machine.on(at(6000), Event::Command(Command::Promote(wrong)));
         assert!(steps[0].refused(), "{wrong:?}");
     }
-    let steps = machine.on(at(6000), Event::Command(Command::Promote(Some(Accept::Outdated))));
-    assert_eq!((machine.phase(), steps[0].reason.as_str()), (Phase::Promoting, "the operator accepts: outdated"));
+    let steps = machine.on(
+        at(6000),
+        Event::Command(Command::Promote(Some(Accept::Outdated))),
+    );
+    assert_eq!(
+        (machine.phase(), steps[0].reason.as_str()),
+        (Phase::Promoting, "the operator accepts: outdated")
+    );
 }
 
 #[test]
 fn the_first_start_waits_for_the_operator_on_both_sides() {
-    let mut machine = Machine::new(NodeId(1), "node2", Policy::new(QuorumKind::Witness, Profile::LAN), at(0));
+    let mut machine = Machine::new(
+        NodeId(1),
+        "node2",
+        Policy::new(QuorumKind::Witness, Profile::LAN),
+        at(0),
+    );
     machine.on(at(0), Event::Command(Command::Start));
     machine.on(at(10), Event::Presence(Presence::Heard));
-    machine.on(at(10), Event::Peer(facts(2, &Replica::default(), State::Wait)));
+    machine.on(
+        at(10),
+        Event::Peer(facts(2, &Replica::default(), State::Wait)),
+    );
     assert_eq!(machine.reason().1, "first_start");
-    let steps = machine.on(at(20), Event::Command(Command::Promote(Some(Accept::First))));
-    assert_eq!(actions(&steps), [Action::CreateSet, Action::FencePeer, Action::PromoteEngine]);
+    let steps = machine.on(
+        at(20),
+        Event::Command(Command::Promote(Some(Accept::First))),
+    );
+    assert_eq!(
+        actions(&steps),
+        [Action::CreateSet, Action::FencePeer, Action::PromoteEngine]
+    );
 }
 
 #[test]

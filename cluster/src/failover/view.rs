@@ -4,7 +4,9 @@ use super::event::{Accept, Facts};
 use super::{Phase, Policy, RestartBudget, State};
 use crate::heartbeat::Presence;
 use crate::quorum::QuorumKind;
-use crate::replica::{Candidate, Data, Leader, NoLeader, Relation, Replica, Right, Role, elect, relation};
+use crate::replica::{
+    Candidate, Data, Leader, NoLeader, Relation, Replica, Right, Role, elect, relation,
+};
 use crate::{Moment, NodeId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -115,7 +117,8 @@ impl View {
 
     /// Whether a question asked now is late ([`crate::quorum::LeadRequest::new`]): the peer did not fall silent just now, so it may have gone on long ago.
     pub fn asks_late(&self) -> bool {
-        self.lost_at.is_none_or(|at| self.now.saturating_sub(at) > self.policy.profile.pulse * 5)
+        self.lost_at
+            .is_none_or(|at| self.now.saturating_sub(at) > self.policy.profile.pulse * 5)
     }
 
     /// This node as a candidate.
@@ -123,7 +126,10 @@ impl View {
         Candidate {
             node: self.node,
             replica: self.policy.weigh(self.replica.clone()),
-            willing: !self.phase.departing() && !self.exhausted() && self.check.is_none() && self.replaced.is_none(),
+            willing: !self.phase.departing()
+                && !self.exhausted()
+                && self.check.is_none()
+                && self.replaced.is_none(),
             serving: self.phase.leads(),
         }
     }
@@ -140,7 +146,9 @@ impl View {
 
     /// What the peer said, while it is heard.
     pub fn heard(&self) -> Option<&Facts> {
-        self.peer.as_ref().filter(|_| self.presence == Presence::Heard)
+        self.peer
+            .as_ref()
+            .filter(|_| self.presence == Presence::Heard)
     }
 
     /// The peer, while it serves.
@@ -150,12 +158,14 @@ impl View {
 
     /// This node's data against the peer's.
     pub fn relation(&self) -> Option<Relation> {
-        self.heard().map(|facts| relation(&self.replica, &facts.party.replica))
+        self.heard()
+            .map(|facts| relation(&self.replica, &facts.party.replica))
     }
 
     /// Who of the two leads.
     pub fn leader(&self) -> Option<Leader> {
-        self.heard().map(|facts| elect(&self.party(), &facts.party, self.policy.resolves()))
+        self.heard()
+            .map(|facts| elect(&self.party(), &facts.party, self.policy.resolves()))
     }
 
     /// Nobody leads, for this reason.
@@ -165,7 +175,9 @@ impl View {
 
     /// The application has failed too often here.
     pub fn exhausted(&self) -> bool {
-        self.restart_budget.within(self.now, self.policy.restart_window) > self.policy.max_restarts
+        self.restart_budget
+            .within(self.now, self.policy.restart_window)
+            > self.policy.max_restarts
     }
 
     /// The secondary has everything, is heard and would lead.
@@ -177,13 +189,17 @@ impl View {
 
     /// The peer is there, and would lead once it has everything. While it gives the lead away it is about to be.
     pub fn peer_returns(&self) -> bool {
-        self.policy.failover && self.heard().is_some_and(|facts| facts.party.willing || facts.offers)
+        self.policy.failover
+            && self
+                .heard()
+                .is_some_and(|facts| facts.party.willing || facts.offers)
     }
 
     /// Histories parted, both serve, and by rule the peer's wins: its primary led the last common generation.
     pub fn peer_wins_split(&self) -> bool {
         let rule = self.policy.resolves() && self.serving().is_some();
-        rule && matches!(self.relation(), Some(Relation::Parted { .. })) && self.leader() == Some(Leader::Peer)
+        rule && matches!(self.relation(), Some(Relation::Parted { .. }))
+            && self.leader() == Some(Leader::Peer)
     }
 
     /// This node may ask to lead while the peer is lost.
@@ -200,11 +216,19 @@ impl View {
             Data::Inconsistent => Some(Hindrance::Inconsistent),
             Data::Outdated => Some(Hindrance::Outdated),
             Data::Uptodate if replica.right == Right::Peer => Some(Hindrance::RightAtPeer),
-            Data::Uptodate if !replica.whole && (secondary || !self.policy.start_after_power_cut) => Some(Hindrance::PowerCut),
-            Data::Uptodate if secondary && !self.policy.failover && self.policy.lags => Some(Hindrance::MayLag),
+            Data::Uptodate
+                if !replica.whole && (secondary || !self.policy.start_after_power_cut) =>
+            {
+                Some(Hindrance::PowerCut)
+            }
+            Data::Uptodate if secondary && !self.policy.failover && self.policy.lags => {
+                Some(Hindrance::MayLag)
+            }
             Data::Uptodate if secondary && !self.policy.failover => Some(Hindrance::FailoverOff),
             // Nobody could tell it whether the primary went on without it meanwhile.
-            Data::Uptodate if secondary && !self.policy.kind.remembers() && !self.live => Some(Hindrance::SecondaryWaits),
+            Data::Uptodate if secondary && !self.policy.kind.remembers() && !self.live => {
+                Some(Hindrance::SecondaryWaits)
+            }
             Data::Uptodate => None,
         }
     }
@@ -270,7 +294,10 @@ macro_rules! guards {
 }
 
 fn behind(view: &View) -> bool {
-    matches!(view.relation(), Some(Relation::Behind | Relation::Same | Relation::Empty))
+    matches!(
+        view.relation(),
+        Some(Relation::Behind | Relation::Same | Relation::Empty)
+    )
 }
 
 fn lost(view: &View) -> bool {
@@ -282,12 +309,16 @@ fn hinders(view: &View, hindrance: Hindrance) -> bool {
 }
 
 fn restart_left(view: &View) -> bool {
-    view.restart_budget.within(view.now, view.policy.restart_window) < view.policy.max_restarts
+    view.restart_budget
+        .within(view.now, view.policy.restart_window)
+        < view.policy.max_restarts
 }
 
 /// Nobody sends anything, or asks for this node's consent.
 fn peer_done(view: &View) -> bool {
-    let done = view.heard().is_some_and(|facts| matches!(facts.state, State::Alone | State::Stop));
+    let done = view
+        .heard()
+        .is_some_and(|facts| matches!(facts.state, State::Alone | State::Stop));
     !view.replication && (lost(view) || done)
 }
 

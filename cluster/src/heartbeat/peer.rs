@@ -66,7 +66,14 @@ pub struct Peer {
 
 impl Peer {
     /// A peer of which nothing is known. `own` and `boot` are of this node's daemon and host.
-    pub fn new(node: NodeId, networks: u8, profile: Profile, own: u64, boot: Uuid, now: Moment) -> Peer {
+    pub fn new(
+        node: NodeId,
+        networks: u8,
+        profile: Profile,
+        own: u64,
+        boot: Uuid,
+        now: Moment,
+    ) -> Peer {
         let links: Vec<Link> = (0..networks.min(NETWORKS as u8)).map(Link::new).collect();
         Peer {
             node,
@@ -92,12 +99,18 @@ impl Peer {
 
     /// The start of its daemon that is heard.
     pub fn epoch(&self) -> Option<u64> {
-        self.current.filter(|_| self.presence == Presence::Heard).map(|(epoch, _)| epoch)
+        self.current
+            .filter(|_| self.presence == Presence::Heard)
+            .map(|(epoch, _)| epoch)
     }
 
     /// Each network: its number, what is known of it, and the silence that was listened to.
     pub fn links(&self) -> impl Iterator<Item = (u8, LinkState, Duration)> {
-        self.links.iter().zip(&self.states).enumerate().map(|(at, (link, &state))| (at as u8, state, link.silence()))
+        self.links
+            .iter()
+            .zip(&self.states)
+            .enumerate()
+            .map(|(at, (link, &state))| (at as u8, state, link.silence()))
     }
 
     /// Whether it has been there long enough for what can wait (a return to the preferred node).
@@ -108,9 +121,22 @@ impl Peer {
     /// The next beat on `network`, from `from`, telling of `facts`.
     pub fn beat(&mut self, from: NodeId, network: u8, facts: u64) -> Option<Beat> {
         let is_heard = self.presence == Presence::Heard;
-        let heard = self.links.iter().filter_map(|link| link.told(is_heard)).collect();
+        let heard = self
+            .links
+            .iter()
+            .filter_map(|link| link.told(is_heard))
+            .collect();
         let seq = self.links.get_mut(usize::from(network))?.number();
-        Some(Beat { from, boot: self.boot, epoch: self.own, seq, network, heard, facts, servers: None })
+        Some(Beat {
+            from,
+            boot: self.boot,
+            epoch: self.own,
+            seq,
+            network,
+            heard,
+            facts,
+            servers: None,
+        })
     }
 
     /// Another server has the node's place: what its predecessor counted means nothing.
@@ -131,7 +157,9 @@ impl Peer {
             return changes;
         }
         let heard = self.current.filter(|_| self.presence == Presence::Heard);
-        let follows = heard.is_some_and(|(epoch, seq)| beat.epoch == epoch && beat.seq.saturating_add(BEHIND) > seq);
+        let follows = heard.is_some_and(|(epoch, seq)| {
+            beat.epoch == epoch && beat.seq.saturating_add(BEHIND) > seq
+        });
         if !follows && !self.is_of_now(beat) {
             self.links[network].claim(beat);
             return changes;
@@ -150,11 +178,18 @@ impl Peer {
         if !self.links[network].receive(beat, self.own, now) {
             return changes;
         }
-        self.current = Some((beat.epoch, self.current.map_or(beat.seq, |(_, seq)| seq.max(beat.seq))));
+        self.current = Some((
+            beat.epoch,
+            self.current.map_or(beat.seq, |(_, seq)| seq.max(beat.seq)),
+        ));
         if before.is_some() {
             changes.push(PeerChange::Restarted);
         }
-        if self.peer_boot.replace(beat.boot).is_some_and(|boot| boot != beat.boot) {
+        if self
+            .peer_boot
+            .replace(beat.boot)
+            .is_some_and(|boot| boot != beat.boot)
+        {
             changes.push(PeerChange::Rebooted);
         }
         if self.facts != beat.facts {
@@ -174,7 +209,9 @@ impl Peer {
     fn is_of_now(&self, beat: &Beat) -> bool {
         let latest = self.profile.promote.as_nanos() / self.profile.pulse.as_nanos().max(1);
         let latest = u64::try_from(latest).unwrap_or(u64::MAX);
-        self.links.iter().any(|link| link.is_of_now(beat, self.own, latest))
+        self.links
+            .iter()
+            .any(|link| link.is_of_now(beat, self.own, latest))
     }
 
     /// Judges. Called at every pulse; that it was not called in time is a pause of our own.
@@ -186,16 +223,24 @@ impl Peer {
         let late = passed.saturating_sub(pulse);
         // What was sent to us meanwhile has not been read yet. Who was lost stays lost, who was heard is listened for
         // as long as it takes again: a pause neither forgives nor promotes.
-        let stall = (late >= pulse * 3).then_some(Stall { late, suspect: passed >= self.profile.degrade });
+        let stall = (late >= pulse * 3).then_some(Stall {
+            late,
+            suspect: passed >= self.profile.degrade,
+        });
         if stall.is_some() && self.presence == Presence::Heard {
             self.links.iter_mut().for_each(Link::forgive);
         } else {
-            self.links.iter_mut().for_each(|link| link.tick(now, listened));
+            self.links
+                .iter_mut()
+                .for_each(|link| link.tick(now, listened));
         }
         self.looked += listened;
         let mut changes = Vec::new();
         self.look_at_links(&mut changes);
-        let silent = self.links.iter().all(|link| link.silence() >= self.profile.promote);
+        let silent = self
+            .links
+            .iter()
+            .all(|link| link.silence() >= self.profile.promote);
         let lost = match self.presence {
             Presence::Heard => silent,
             Presence::Unknown => self.looked >= self.profile.look,
@@ -259,7 +304,17 @@ impl Link {
     /// A network on which nothing was said yet.
     pub fn new(network: u8) -> Link {
         let (heard, claim, asked) = (None, None, None);
-        Link { network, sent: 0, heard, claim, asked, at: Duration::ZERO, silence: Duration::ZERO, unheard: Duration::ZERO, echoed: 0 }
+        Link {
+            network,
+            sent: 0,
+            heard,
+            claim,
+            asked,
+            at: Duration::ZERO,
+            silence: Duration::ZERO,
+            unheard: Duration::ZERO,
+            echoed: 0,
+        }
     }
 
     /// The number of the next beat sent here.
@@ -275,21 +330,35 @@ impl Link {
 
     /// The beat tells of one of our `latest` beats here: it is of now itself, and no replay.
     pub fn is_of_now(&self, beat: &Beat, own: u64, latest: u64) -> bool {
-        let told = beat.heard.iter().find(|heard| heard.network == self.network && heard.epoch == own);
-        told.is_some_and(|told| told.seq <= self.sent && told.seq.saturating_add(latest) > self.sent)
+        let told = beat
+            .heard
+            .iter()
+            .find(|heard| heard.network == self.network && heard.epoch == own);
+        told.is_some_and(|told| {
+            told.seq <= self.sent && told.seq.saturating_add(latest) > self.sent
+        })
     }
 
     /// A beat that may be a replay.
     pub fn claim(&mut self, beat: &Beat) {
-        let claim = LastBeat { network: self.network, epoch: beat.epoch, seq: beat.seq };
-        if self.claim.is_none_or(|known| (claim.epoch, claim.seq) > (known.epoch, known.seq)) {
+        let claim = LastBeat {
+            network: self.network,
+            epoch: beat.epoch,
+            seq: beat.seq,
+        };
+        if self
+            .claim
+            .is_none_or(|known| (claim.epoch, claim.seq) > (known.epoch, known.seq))
+        {
             self.claim = Some(claim);
         }
     }
 
     /// What we tell the peer of this network. While one start of its daemon `is_heard`, only a later one is asked for its proof.
     pub fn told(&self, is_heard: bool) -> Option<LastBeat> {
-        let later = |claim: &LastBeat| !is_heard || self.heard.is_none_or(|heard| claim.epoch > heard.epoch);
+        let later = |claim: &LastBeat| {
+            !is_heard || self.heard.is_none_or(|heard| claim.epoch > heard.epoch)
+        };
         self.asked.filter(later).or(self.heard)
     }
 
@@ -303,10 +372,17 @@ impl Link {
         if self.heard.is_some_and(|last| beat.seq <= last.seq) {
             return false;
         }
-        self.heard = Some(LastBeat { network: self.network, epoch: beat.epoch, seq: beat.seq });
+        self.heard = Some(LastBeat {
+            network: self.network,
+            epoch: beat.epoch,
+            seq: beat.seq,
+        });
         self.at = now;
         self.silence = Duration::ZERO;
-        let told = beat.heard.iter().find(|heard| heard.network == self.network && heard.epoch == own);
+        let told = beat
+            .heard
+            .iter()
+            .find(|heard| heard.network == self.network && heard.epoch == own);
         if let Some(told) = told
             && told.seq > self.echoed
             && told.seq <= self.sent
@@ -337,7 +413,11 @@ impl Link {
             None => LinkState::New,
             _ if self.silence >= profile.degrade => LinkState::Down,
             // Only who is heard can be said not to hear.
-            _ if self.echoed == 0 || self.unheard >= profile.degrade && self.silence < profile.degrade / 2 => LinkState::Deaf,
+            _ if self.echoed == 0
+                || self.unheard >= profile.degrade && self.silence < profile.degrade / 2 =>
+            {
+                LinkState::Deaf
+            }
             _ => LinkState::Up,
         }
     }
@@ -358,7 +438,12 @@ const MOST: u32 = 5;
 impl Damper {
     /// The first return is believed after `base`.
     pub fn new(base: Duration) -> Damper {
-        Damper { base, losses: 0, last: Moment::ZERO, back: None }
+        Damper {
+            base,
+            losses: 0,
+            last: Moment::ZERO,
+            back: None,
+        }
     }
 
     /// Gone.

@@ -111,7 +111,9 @@ impl Profile {
         } else if self.degrade < self.pulse * 4 {
             Some("degrade must be at least four pulses: one lost beat is no failure")
         } else if self.promote < self.degrade + self.patience.max(self.pulse * 2) {
-            Some("promote must exceed degrade by the patience and by two pulses: a cut link must leave the application where it is")
+            Some(
+                "promote must exceed degrade by the patience and by two pulses: a cut link must leave the application where it is",
+            )
         } else if self.hold < self.promote {
             Some("hold must not be shorter than promote")
         } else {

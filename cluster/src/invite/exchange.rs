@@ -11,9 +11,10 @@ use opaque_ke::errors::ProtocolError;
 use opaque_ke::ksf::Identity;
 use opaque_ke::rand::{self, CryptoRng, RngCore};
 use opaque_ke::{
-    CipherSuite, ClientLogin, ClientLoginFinishParameters, ClientRegistration, ClientRegistrationFinishParameters, CredentialFinalization,
-    CredentialRequest, CredentialResponse, Identifiers, Ristretto255, ServerLogin, ServerLoginParameters, ServerRegistration, ServerSetup,
-    TripleDh,
+    CipherSuite, ClientLogin, ClientLoginFinishParameters, ClientRegistration,
+    ClientRegistrationFinishParameters, CredentialFinalization, CredentialRequest,
+    CredentialResponse, Identifiers, Ristretto255, ServerLogin, ServerLoginParameters,
+    ServerRegistration, ServerSetup, TripleDh,
 };
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -102,8 +103,13 @@ impl Lock {
         let asked = ClientRegistration::<Suite>::start(&mut random, code.bytes())?;
         let answered = ServerRegistration::start(&setup, asked.message, CONTEXT)?;
         let parameters = ClientRegistrationFinishParameters::default();
-        let made = asked.state.finish(&mut random, code.bytes(), answered.message, parameters)?;
-        Ok(Lock { setup, record: ServerRegistration::finish(made.message) })
+        let made = asked
+            .state
+            .finish(&mut random, code.bytes(), answered.message, parameters)?;
+        Ok(Lock {
+            setup,
+            record: ServerRegistration::finish(made.message),
+        })
     }
 }
 
@@ -115,34 +121,66 @@ pub fn host(
     hello: &[u8],
     deadline: Instant,
 ) -> Result<Secure, ExchangeError> {
-    let mut timed = Timed { stream: &stream, deadline };
+    let mut timed = Timed {
+        stream: &stream,
+        deadline,
+    };
     let mut first = [0; MAGIC.len() + FIRST];
     timed.read_exact(&mut first)?;
-    let request = first.strip_prefix(&MAGIC).and_then(|request| CredentialRequest::deserialize(request).ok());
+    let request = first
+        .strip_prefix(&MAGIC)
+        .and_then(|request| CredentialRequest::deserialize(request).ok());
     let request = request.ok_or(ExchangeError::Stranger)?;
     if !begin() {
         timed.write_all(&[OVER])?;
         return Err(ExchangeError::Over);
     }
-    let parameters = || ServerLoginParameters { context: Some(CONTEXT), identifiers: Identifiers::default() };
+    let parameters = || ServerLoginParameters {
+        context: Some(CONTEXT),
+        identifiers: Identifiers::default(),
+    };
     let prove = || -> Option<Auth> {
-        let answered = ServerLogin::start(&mut Random, &lock.setup, Some(lock.record.clone()), request, CONTEXT, parameters()).ok()?;
-        timed.write_all(&[&[GO_ON], answered.message.serialize().as_slice()].concat()).ok()?;
+        let answered = ServerLogin::start(
+            &mut Random,
+            &lock.setup,
+            Some(lock.record.clone()),
+            request,
+            CONTEXT,
+            parameters(),
+        )
+        .ok()?;
+        timed
+            .write_all(&[&[GO_ON], answered.message.serialize().as_slice()].concat())
+            .ok()?;
         let mut third = [0; THIRD];
         timed.read_exact(&mut third).ok()?;
         let proof = CredentialFinalization::deserialize(&third).ok()?;
-        Some(auth(&answered.state.finish(proof, parameters()).ok()?.session_key))
+        Some(auth(
+            &answered.state.finish(proof, parameters()).ok()?.session_key,
+        ))
     };
     let auth = prove().ok_or(ExchangeError::Wrong)?;
-    let accepted = Secure::accept(stream, &auth, Channel::Control, deadline, |_| Ok(hello.to_vec()));
-    accepted.map(|(secure, _)| secure).map_err(|_| ExchangeError::Wrong)
+    let accepted = Secure::accept(stream, &auth, Channel::Control, deadline, |_| {
+        Ok(hello.to_vec())
+    });
+    accepted
+        .map(|(secure, _)| secure)
+        .map_err(|_| ExchangeError::Wrong)
 }
 
 /// The guest's end, with the host's hello.
-pub fn guest(stream: TcpStream, code: &Code, deadline: Instant) -> Result<(Secure, Vec<u8>), ExchangeError> {
-    let mut timed = Timed { stream: &stream, deadline };
+pub fn guest(
+    stream: TcpStream,
+    code: &Code,
+    deadline: Instant,
+) -> Result<(Secure, Vec<u8>), ExchangeError> {
+    let mut timed = Timed {
+        stream: &stream,
+        deadline,
+    };
     let mut random = Random;
-    let asked = ClientLogin::<Suite>::start(&mut random, code.bytes()).map_err(|_| ExchangeError::Stranger)?;
+    let asked = ClientLogin::<Suite>::start(&mut random, code.bytes())
+        .map_err(|_| ExchangeError::Stranger)?;
     timed.write_all(&[&MAGIC, asked.message.serialize().as_slice()].concat())?;
     let mut verdict = [0];
     timed.read_exact(&mut verdict)?;
@@ -155,9 +193,18 @@ pub fn guest(stream: TcpStream, code: &Code, deadline: Instant) -> Result<(Secur
     timed.read_exact(&mut second)?;
     let answer = CredentialResponse::deserialize(&second).map_err(|_| ExchangeError::Wrong)?;
     let parameters = ClientLoginFinishParameters::new(Some(CONTEXT), Identifiers::default(), None);
-    let proved = asked.state.finish(&mut random, code.bytes(), answer, parameters).map_err(|_| ExchangeError::Wrong)?;
+    let proved = asked
+        .state
+        .finish(&mut random, code.bytes(), answer, parameters)
+        .map_err(|_| ExchangeError::Wrong)?;
     timed.write_all(&proved.message.serialize())?;
-    Ok(Secure::connect(stream, &auth(&proved.session_key), Channel::Control, &[], deadline)?)
+    Ok(Secure::connect(
+        stream,
+        &auth(&proved.session_key),
+        Channel::Control,
+        &[],
+        deadline,
+    )?)
 }
 
 /// A key for one connection.
@@ -169,7 +216,10 @@ fn auth(session: &[u8]) -> Auth {
 }
 
 /// One message of either end behind the exchange.
-pub fn receive<T: serde::de::DeserializeOwned>(secure: &mut Secure, deadline: Instant) -> Result<T, ExchangeError> {
+pub fn receive<T: serde::de::DeserializeOwned>(
+    secure: &mut Secure,
+    deadline: Instant,
+) -> Result<T, ExchangeError> {
     let message = secure.recv(deadline)?;
     debug_assert!(message.bytes.len() <= limits::MESSAGE);
     rmp_serde::from_slice(&message.bytes).map_err(|_| ExchangeError::Stranger)

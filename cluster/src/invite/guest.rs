@@ -64,21 +64,43 @@ fn cannot(kind: FailureKind, why: impl std::fmt::Display, cure: impl Into<String
 /// The host is not reached or refuses, the code is wrong, this machine belongs to a cluster already, or cannot write what it is given.
 pub fn join(options: &JoinOptions) -> Result<Joined, Failure> {
     let (mut secure, hello) = knock(options.to, &options.code)?;
-    let odd = |why: String| cannot(FailureKind::Failed, why, "use the same version of understudy on both machines");
+    let odd = |why: String| {
+        cannot(
+            FailureKind::Failed,
+            why,
+            "use the same version of understudy on both machines",
+        )
+    };
     let host: Inviting = rmp_serde::from_slice(&hello).map_err(|why| odd(why.to_string()))?;
     must_be_free(options, &host)?;
     let arrival = JoinRequest {
         name: options.name.clone(),
         host: super::host_name(),
-        addresses: if options.addresses.is_empty() { own_addresses(&host.networks)? } else { options.addresses.clone() },
+        addresses: if options.addresses.is_empty() {
+            own_addresses(&host.networks)?
+        } else {
+            options.addresses.clone()
+        },
     };
     let deadline = Instant::now() + limits::ARRIVAL;
-    let broken = |why: ExchangeError| cannot(FailureKind::Failed, format!("{why}; nothing was written here"), "ask for another invitation");
-    secure.send(MessageKind::Request, 0, &encode(&arrival), deadline).map_err(|why| broken(why.into()))?;
+    let broken = |why: ExchangeError| {
+        cannot(
+            FailureKind::Failed,
+            format!("{why}; nothing was written here"),
+            "ask for another invitation",
+        )
+    };
+    secure
+        .send(MessageKind::Request, 0, &encode(&arrival), deadline)
+        .map_err(|why| broken(why.into()))?;
     let welcome = match exchange::receive(&mut secure, deadline).map_err(broken)? {
         JoinAnswer::Welcome(welcome) => welcome,
         JoinAnswer::Refused { why, cure } => {
-            return Err(cannot(FailureKind::Refused, format!("{}: {why}", host.node), format!("{cure}; the code is still good")));
+            return Err(cannot(
+                FailureKind::Refused,
+                format!("{}: {why}", host.node),
+                format!("{cure}; the code is still good"),
+            ));
         }
     };
     let joined = take(options, &host, &arrival, welcome)?;
@@ -92,7 +114,11 @@ fn knock(at: SocketAddr, code: &Code) -> Result<(Secure, Vec<u8>), Failure> {
     let mut tries = 1..KNOCKS;
     loop {
         let stream = connect_replication(&[at], DOOR).map_err(|why| {
-            let cure = format!("say `understudy invite` on {}, and see that its port {} is open for this machine", at.ip(), at.port());
+            let cure = format!(
+                "say `understudy invite` on {}, and see that its port {} is open for this machine",
+                at.ip(),
+                at.port()
+            );
             cannot(FailureKind::Unreachable, why, cure)
         })?;
         match exchange::guest(stream, code, Instant::now() + limits::PROOF) {
@@ -117,9 +143,13 @@ fn explain(why: &ExchangeError, at: SocketAddr) -> Failure {
             "look at the code again; after a few wrong ones the invitation ends",
         ),
         ExchangeError::Over => cannot(FailureKind::Refused, why, again),
-        _ if is_nobody(why) => {
-            cannot(FailureKind::Refused, format!("nobody invites at {at}: the invitation is over, or was made on another machine"), again)
-        }
+        _ if is_nobody(why) => cannot(
+            FailureKind::Refused,
+            format!(
+                "nobody invites at {at}: the invitation is over, or was made on another machine"
+            ),
+            again,
+        ),
         _ => cannot(FailureKind::Failed, why, again),
     }
 }
@@ -128,59 +158,116 @@ fn explain(why: &ExchangeError, at: SocketAddr) -> Failure {
 fn must_be_free(options: &JoinOptions, host: &Inviting) -> Result<(), Failure> {
     let place = match host.role {
         InvitedAs::Node => options.config.join(CLUSTER_FILE),
-        InvitedAs::Witness => options.config.join(WITNESS).join(format!("{}.key", host.cluster)),
+        InvitedAs::Witness => options
+            .config
+            .join(WITNESS)
+            .join(format!("{}.key", host.cluster)),
     };
     if options.replace || !place.exists() {
         return Ok(());
     }
-    let why = format!("{} is there already; nothing was changed, and the code is still good", place.display());
-    Err(cannot(FailureKind::Refused, why, "if it may give way: say the same with --replace; what was there is kept beside it"))
+    let why = format!(
+        "{} is there already; nothing was changed, and the code is still good",
+        place.display()
+    );
+    Err(cannot(
+        FailureKind::Refused,
+        why,
+        "if it may give way: say the same with --replace; what was there is kept beside it",
+    ))
 }
 
 /// From where the inviting node is reached, on each of its networks.
 fn own_addresses(networks: &[IpAddr]) -> Result<Vec<IpAddr>, Failure> {
-    let found: io::Result<Vec<IpAddr>> = networks.iter().map(|to| super::address_towards(*to)).collect();
+    let found: io::Result<Vec<IpAddr>> = networks
+        .iter()
+        .map(|to| super::address_towards(*to))
+        .collect();
     let found = found.map_err(|why| {
-        cannot(FailureKind::Failed, format!("no way to a network of the cluster ({why})"), "name this machine's addresses with --address")
+        cannot(
+            FailureKind::Failed,
+            format!("no way to a network of the cluster ({why})"),
+            "name this machine's addresses with --address",
+        )
     })?;
-    match found.iter().enumerate().find(|(at, address)| found[..*at].contains(address)) {
+    match found
+        .iter()
+        .enumerate()
+        .find(|(at, address)| found[..*at].contains(address))
+    {
         Some((at, _)) => {
-            let why = format!("this machine has no address of its own on network {} of the cluster ({})", at + 1, networks[at]);
-            Err(cannot(FailureKind::Refused, why, "give it one, or name its addresses with --address"))
+            let why = format!(
+                "this machine has no address of its own on network {} of the cluster ({})",
+                at + 1,
+                networks[at]
+            );
+            Err(cannot(
+                FailureKind::Refused,
+                why,
+                "give it one, or name its addresses with --address",
+            ))
         }
         None => Ok(found),
     }
 }
 
-fn take(options: &JoinOptions, host: &Inviting, arrival: &JoinRequest, welcome: Welcome) -> Result<Joined, Failure> {
+fn take(
+    options: &JoinOptions,
+    host: &Inviting,
+    arrival: &JoinRequest,
+    welcome: Welcome,
+) -> Result<Joined, Failure> {
     let failed = |why: String| {
         cannot(
             FailureKind::Failed,
             format!("{why}; what was here before is unchanged"),
-            format!("correct that, then ask {} for another invitation", host.node),
+            format!(
+                "correct that, then ask {} for another invitation",
+                host.node
+            ),
         )
     };
     match host.role {
         InvitedAs::Node => {
             let bare = !options.config.join(CLUSTER_FILE).exists();
-            DirBuilder::new().mode(0o755).recursive(true).create(&options.config).map_err(|why| failed(why.to_string()))?;
-            push::unpack_with(&options.config, &welcome.files, &welcome.keys).map_err(|why| failed(why.to_string()))?;
+            DirBuilder::new()
+                .mode(0o755)
+                .recursive(true)
+                .create(&options.config)
+                .map_err(|why| failed(why.to_string()))?;
+            push::unpack_with(&options.config, &welcome.files, &welcome.keys)
+                .map_err(|why| failed(why.to_string()))?;
             if bare {
                 // Where there was nothing, nothing is kept. It stays if it is not empty.
-                let _ = options
-                    .config
-                    .file_name()
-                    .map(|name| fs::remove_dir(options.config.with_file_name(format!("{}.previous", name.display()))));
+                let _ = options.config.file_name().map(|name| {
+                    fs::remove_dir(
+                        options
+                            .config
+                            .with_file_name(format!("{}.previous", name.display())),
+                    )
+                });
             }
-            Ok(Joined::Node { cluster: host.cluster.clone(), name: welcome.name })
+            Ok(Joined::Node {
+                cluster: host.cluster.clone(),
+                name: welcome.name,
+            })
         }
         InvitedAs::Witness => {
             let keys = options.config.join(WITNESS);
             for key in &welcome.keys {
-                keep_key(&keys, &host.cluster, &key.bytes).map_err(|why| failed(why.to_string()))?;
+                keep_key(&keys, &host.cluster, &key.bytes)
+                    .map_err(|why| failed(why.to_string()))?;
             }
-            let address = arrival.addresses.first().copied().ok_or_else(|| failed("it has no address".into()))?;
-            Ok(Joined::Witness { cluster: host.cluster.clone(), listen: SocketAddr::new(address, host::WITNESS_PORT), keys })
+            let address = arrival
+                .addresses
+                .first()
+                .copied()
+                .ok_or_else(|| failed("it has no address".into()))?;
+            Ok(Joined::Witness {
+                cluster: host.cluster.clone(),
+                listen: SocketAddr::new(address, host::WITNESS_PORT),
+                keys,
+            })
         }
     }
 }
@@ -188,7 +275,10 @@ fn take(options: &JoinOptions, host: &Inviting, arrival: &JoinRequest, welcome: 
 /// Under its name only when it is whole and sound.
 fn keep_key(keys: &Path, cluster: &str, bytes: &[u8]) -> io::Result<()> {
     if !crate::config::is_name(cluster) {
-        return Err(io::Error::new(ErrorKind::InvalidData, "the cluster's name is none"));
+        return Err(io::Error::new(
+            ErrorKind::InvalidData,
+            "the cluster's name is none",
+        ));
     }
     DirBuilder::new().mode(0o700).recursive(true).create(keys)?;
     let next = keys.join(format!(".{cluster}.next"));

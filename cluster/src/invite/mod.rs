@@ -33,7 +33,11 @@ impl Code {
     /// A new one.
     fn draw() -> Code {
         let digits = limits::CODE as u32;
-        Code(format!("{:0width$}", exchange::Random.gen_range(0..10_u64.pow(digits)), width = limits::CODE))
+        Code(format!(
+            "{:0width$}",
+            exchange::Random.gen_range(0..10_u64.pow(digits)),
+            width = limits::CODE
+        ))
     }
 
     fn bytes(&self) -> &[u8] {
@@ -59,9 +63,20 @@ impl FromStr for Code {
     type Err = String;
 
     fn from_str(word: &str) -> Result<Code, String> {
-        let digits: String = word.chars().filter(|c| !c.is_whitespace() && *c != '-').collect();
-        let sound = digits.len() == limits::CODE && digits.bytes().all(|byte| byte.is_ascii_digit());
-        if sound { Ok(Code(digits)) } else { Err(format!("expected the {} digits that `understudy invite` printed", limits::CODE)) }
+        let digits: String = word
+            .chars()
+            .filter(|c| !c.is_whitespace() && *c != '-')
+            .collect();
+        let sound =
+            digits.len() == limits::CODE && digits.bytes().all(|byte| byte.is_ascii_digit());
+        if sound {
+            Ok(Code(digits))
+        } else {
+            Err(format!(
+                "expected the {} digits that `understudy invite` printed",
+                limits::CODE
+            ))
+        }
     }
 }
 
@@ -117,7 +132,10 @@ fn encode(message: &impl Serialize) -> Vec<u8> {
 }
 
 fn host_name() -> String {
-    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
+    std::fs::read_to_string("/proc/sys/kernel/hostname")
+        .unwrap_or_default()
+        .trim()
+        .to_owned()
 }
 
 /// What this machine is called as a node, in this place.
@@ -129,7 +147,11 @@ pub fn this_machine(place: usize) -> String {
 fn as_node(host: &str, place: usize) -> String {
     let short = host.split('.').next().unwrap_or_default();
     let room_for_a_number = short.len() + 4 <= crate::config::limits::NAME;
-    if is_name(short) && short != "localhost" && room_for_a_number { short.to_owned() } else { format!("node{place}") }
+    if is_name(short) && short != "localhost" && room_for_a_number {
+        short.to_owned()
+    } else {
+        format!("node{place}")
+    }
 }
 
 /// This machine's address on the way to another one.
@@ -137,7 +159,11 @@ fn as_node(host: &str, place: usize) -> String {
 /// # Errors
 /// There is no route to it.
 pub fn address_towards(to: IpAddr) -> io::Result<IpAddr> {
-    let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any: IpAddr = if to.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let socket = UdpSocket::bind((any, 0))?;
     // Sends nothing: the kernel looks for the way.
     socket.connect((to, 9))?;

@@ -49,15 +49,27 @@ pub struct CallContext {
 impl CallContext {
     /// From the three words.
     pub fn new(state: &str, next: &str, action: &str) -> CallContext {
-        CallContext { state: state.to_owned(), next: next.to_owned(), action: action.to_owned() }
+        CallContext {
+            state: state.to_owned(),
+            next: next.to_owned(),
+            action: action.to_owned(),
+        }
     }
 }
 
 impl Environment {
     /// Names and values, the module's own first: ours cannot be replaced by them.
     pub fn values(&self, context: &CallContext, force: bool) -> Vec<(String, String)> {
-        let mut values: Vec<(String, String)> = self.variables.iter().map(|(name, value)| (name.clone(), value.clone())).collect();
-        let directories: Vec<String> = self.directories.iter().map(|path| path.display().to_string()).collect();
+        let mut values: Vec<(String, String)> = self
+            .variables
+            .iter()
+            .map(|(name, value)| (name.clone(), value.clone()))
+            .collect();
+        let directories: Vec<String> = self
+            .directories
+            .iter()
+            .map(|path| path.display().to_string())
+            .collect();
         let addresses: Vec<String> = self.virtual_ips.iter().map(IpAddr::to_string).collect();
         let own = [
             ("MODULE", self.module.clone()),
@@ -70,7 +82,10 @@ impl Environment {
             ("DIRECTORIES", directories.join(":")),
             ("VIRTUAL_IPS", addresses.join(" ")),
         ];
-        values.extend(own.into_iter().map(|(name, value)| (format!("UNDERSTUDY_{name}"), value)));
+        values.extend(
+            own.into_iter()
+                .map(|(name, value)| (format!("UNDERSTUDY_{name}"), value)),
+        );
         values
     }
 }
@@ -87,17 +102,29 @@ mod tests {
             peer: "node2".into(),
             directories: vec!["/a".into(), "/b c".into()],
             virtual_ips: vec!["10.0.0.1".parse().unwrap(), "fd00::1".parse().unwrap()],
-            variables: [("PORT", "5432"), ("UNDERSTUDY_NODE", "liar")].map(|(n, v)| (n.to_owned(), v.to_owned())).into(),
+            variables: [("PORT", "5432"), ("UNDERSTUDY_NODE", "liar")]
+                .map(|(n, v)| (n.to_owned(), v.to_owned()))
+                .into(),
         };
         let values = environment.values(&CallContext::new("PRIM", "STOP", "stop"), true);
-        let last = |name: &str| values.iter().rev().find(|(n, _)| n == name).map(|(_, value)| value.as_str());
+        let last = |name: &str| {
+            values
+                .iter()
+                .rev()
+                .find(|(n, _)| n == name)
+                .map(|(_, value)| value.as_str())
+        };
         assert_eq!(last("PORT"), Some("5432"));
         assert_eq!(last("UNDERSTUDY_NODE"), Some("node1"));
         assert_eq!(last("UNDERSTUDY_DIRECTORIES"), Some("/a:/b c"));
         assert_eq!(last("UNDERSTUDY_VIRTUAL_IPS"), Some("10.0.0.1 fd00::1"));
         assert_eq!(last("UNDERSTUDY_FORCE"), Some("1"));
         assert_eq!(
-            (last("UNDERSTUDY_STATE"), last("UNDERSTUDY_NEXT"), last("UNDERSTUDY_ACTION")),
+            (
+                last("UNDERSTUDY_STATE"),
+                last("UNDERSTUDY_NEXT"),
+                last("UNDERSTUDY_ACTION")
+            ),
             (Some("PRIM"), Some("STOP"), Some("stop"))
         );
     }

@@ -40,7 +40,10 @@ pub type OutputSink = Arc<dyn Fn(OutputLine) + Send + Sync>;
 
 /// Says something about the application.
 pub fn say(log: &OutputSink, text: impl Into<String>) {
-    log(OutputLine { source: OutputSource::Understudy, text: text.into() });
+    log(OutputLine {
+        source: OutputSource::Understudy,
+        text: text.into(),
+    });
 }
 
 /// Reads a module's output file as long as it exists.
@@ -79,9 +82,16 @@ impl Output {
             started: Instant::now(),
         };
         let reader = file.try_clone()?;
-        let shared = Arc::new(OutputShared { file: reader, log, state: Mutex::new(state), end: AtomicBool::new(false) });
+        let shared = Arc::new(OutputShared {
+            file: reader,
+            log,
+            state: Mutex::new(state),
+            end: AtomicBool::new(false),
+        });
         let worker = shared.clone();
-        thread::Builder::new().name("app-output".to_owned()).spawn(move || worker.run())?;
+        thread::Builder::new()
+            .name("app-output".to_owned())
+            .spawn(move || worker.run())?;
         Ok(Output { file, shared })
     }
 
@@ -95,7 +105,12 @@ impl Output {
         self.shared.read();
         let mut state = self.shared.state.lock();
         let now = state.started.elapsed();
-        state.lines.finish(now, &mut |text| (self.shared.log)(OutputLine { source: OutputSource::Application, text }));
+        state.lines.finish(now, &mut |text| {
+            (self.shared.log)(OutputLine {
+                source: OutputSource::Application,
+                text,
+            })
+        });
     }
 
     /// Begins the file anew. For when nothing writes to it.
@@ -128,7 +143,11 @@ impl OutputShared {
     fn run(&self) {
         let mut nap = limits::OUTPUT_NAP;
         while !self.end.load(Ordering::Relaxed) {
-            nap = if self.read() { limits::OUTPUT_NAP } else { (nap * 2).min(limits::OUTPUT_NAP_MAX) };
+            nap = if self.read() {
+                limits::OUTPUT_NAP
+            } else {
+                (nap * 2).min(limits::OUTPUT_NAP_MAX)
+            };
             thread::sleep(nap);
         }
     }
@@ -140,7 +159,9 @@ impl OutputShared {
         let mut any = false;
         // Bounded: who writes as fast as this reads is heard again after a nap.
         for _ in 0..limits::OUTPUT_CHUNKS {
-            let Ok(read @ 1..) = self.file.read_at(&mut chunk, state.position) else { break };
+            let Ok(read @ 1..) = self.file.read_at(&mut chunk, state.position) else {
+                break;
+            };
             any = true;
             self.take(&mut state, &chunk[..read]);
         }
@@ -150,10 +171,20 @@ impl OutputShared {
 
     fn take(&self, state: &mut OutputState, bytes: &[u8]) {
         let now = state.started.elapsed();
-        state.lines.feed(now, bytes, &mut |text| (self.log)(OutputLine { source: OutputSource::Application, text }));
+        state.lines.feed(now, bytes, &mut |text| {
+            (self.log)(OutputLine {
+                source: OutputSource::Application,
+                text,
+            })
+        });
         let length = bytes.len() as u64;
         // A file system without holes keeps the blocks: the file is made anew with the next start.
-        let _ = fallocate(&self.file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, state.position, length);
+        let _ = fallocate(
+            &self.file,
+            FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
+            state.position,
+            length,
+        );
         state.position += length;
     }
 }
@@ -174,10 +205,13 @@ impl LineSplitter {
         // Holes of what was read before are zeros.
         let bytes: Vec<u8> = bytes.iter().copied().filter(|&byte| byte != 0).collect();
         for piece in bytes.split_inclusive(|&byte| byte == b'\n') {
-            let (text, ends) = piece.strip_suffix(b"\n").map_or((piece, false), |text| (text, true));
+            let (text, ends) = piece
+                .strip_suffix(b"\n")
+                .map_or((piece, false), |text| (text, true));
             let room = limits::LINE - self.partial.len();
             self.cut |= text.len() > room;
-            self.partial.extend_from_slice(&text[..text.len().min(room)]);
+            self.partial
+                .extend_from_slice(&text[..text.len().min(room)]);
             if ends {
                 self.end(now, out);
             }
@@ -199,16 +233,25 @@ impl LineSplitter {
             return;
         }
         if self.dropped > 0 {
-            out(format!("… {} lines are left out: more than {} each second", self.dropped, limits::LINES_PER_SECOND));
+            out(format!(
+                "… {} lines are left out: more than {} each second",
+                self.dropped,
+                limits::LINES_PER_SECOND
+            ));
             self.dropped = 0;
         }
         let text = String::from_utf8_lossy(&bytes);
         let text = text.trim_end_matches('\r');
-        out(if cut { format!("{text}…") } else { text.to_owned() });
+        out(if cut {
+            format!("{text}…")
+        } else {
+            text.to_owned()
+        });
     }
 
     fn allowed(&mut self, now: Duration) -> bool {
-        let refill = now.saturating_sub(self.last).as_secs_f64() * f64::from(limits::LINES_PER_SECOND);
+        let refill =
+            now.saturating_sub(self.last).as_secs_f64() * f64::from(limits::LINES_PER_SECOND);
         self.last = self.last.max(now);
         self.spent = (self.spent - refill).max(0.0);
         let allowed = self.spent + 1.0 <= f64::from(limits::LINE_BURST);
@@ -240,7 +283,13 @@ mod tests {
 
     #[test]
     fn long_lines_are_cut() {
-        let found = collect(|lines, out| lines.feed(Duration::ZERO, &[vec![b'x'; 3 * limits::LINE], b"\ny\n".to_vec()].concat(), out));
+        let found = collect(|lines, out| {
+            lines.feed(
+                Duration::ZERO,
+                &[vec![b'x'; 3 * limits::LINE], b"\ny\n".to_vec()].concat(),
+                out,
+            )
+        });
         assert_eq!(found[0].len(), limits::LINE + "…".len());
         assert_eq!(found[1], "y");
     }
@@ -248,7 +297,11 @@ mod tests {
     #[test]
     fn too_many_lines_are_counted() {
         let found = collect(|lines, out| {
-            lines.feed(Duration::ZERO, "x\n".repeat(limits::LINE_BURST as usize + 7).as_bytes(), out);
+            lines.feed(
+                Duration::ZERO,
+                "x\n".repeat(limits::LINE_BURST as usize + 7).as_bytes(),
+                out,
+            );
             lines.feed(Duration::from_secs(1), b"y\n", out);
         });
         assert_eq!(found.len(), limits::LINE_BURST as usize + 2);

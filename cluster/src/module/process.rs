@@ -32,7 +32,10 @@ pub struct ProcessIdentity {
 impl ProcessIdentity {
     /// Of the process that has this number now.
     pub fn of(pid: u32) -> Option<ProcessIdentity> {
-        Stat::read(pid).map(|stat| ProcessIdentity { pid, start: stat.start })
+        Stat::read(pid).map(|stat| ProcessIdentity {
+            pid,
+            start: stat.start,
+        })
     }
 
     /// It has not ended.
@@ -89,7 +92,9 @@ impl Stat {
 /// All processes that are there.
 pub fn all() -> impl Iterator<Item = Stat> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter_map(Stat::read)
+    entries
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .filter_map(Stat::read)
 }
 
 /// What lives of the session and process group that `leader` leads, whether it lives itself or not.
@@ -98,7 +103,9 @@ pub fn session(leader: ProcessIdentity) -> Vec<Stat> {
     if Stat::read(leader.pid).is_some_and(|stat| stat.start != leader.start) {
         return Vec::new();
     }
-    all().filter(|stat| !stat.over() && (stat.session == leader.pid || stat.group == leader.pid)).collect()
+    all()
+        .filter(|stat| !stat.over() && (stat.session == leader.pid || stat.group == leader.pid))
+        .collect()
 }
 
 /// Sends a signal to everything that lives of the session. What has ended meanwhile is no failure.
@@ -111,7 +118,13 @@ pub fn signal_session(leader: ProcessIdentity, signal: Signal) {
         let _ = kill_process_group(group, signal);
     }
     for member in members.iter().filter(|member| member.group != leader.pid) {
-        signal_one(ProcessIdentity { pid: member.pid, start: member.start }, signal);
+        signal_one(
+            ProcessIdentity {
+                pid: member.pid,
+                start: member.start,
+            },
+            signal,
+        );
     }
 }
 
@@ -146,19 +159,30 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 impl Plan {
     /// The program's name, for sentences.
     pub fn name(&self) -> String {
-        self.command.first().map_or_else(String::new, |program| program.to_string_lossy().into_owned())
+        self.command.first().map_or_else(String::new, |program| {
+            program.to_string_lossy().into_owned()
+        })
     }
 
     fn build(&self) -> io::Result<Command> {
-        let (program, arguments) = self.command.split_first().ok_or_else(|| io::Error::other("no program is named"))?;
+        let (program, arguments) = self
+            .command
+            .split_first()
+            .ok_or_else(|| io::Error::other("no program is named"))?;
         let mut command = Command::new(program);
-        command.args(arguments).current_dir(&self.folder).env_clear().env("PATH", PATH);
+        command
+            .args(arguments)
+            .current_dir(&self.folder)
+            .env_clear()
+            .env("PATH", PATH);
         for name in HANDED_ON {
             if let Some(value) = std::env::var_os(name) {
                 command.env(name, value);
             }
         }
-        command.envs(self.environment.iter().map(|(name, value)| (name, value))).stdin(Stdio::null());
+        command
+            .envs(self.environment.iter().map(|(name, value)| (name, value)))
+            .stdin(Stdio::null());
         as_service(&mut command);
         Ok(command)
     }
@@ -166,7 +190,9 @@ impl Plan {
     /// Starts it, with both its outputs at `output`.
     pub fn spawn(&self, output: &fs::File) -> io::Result<Process> {
         let mut command = self.build()?;
-        command.stdout(output.try_clone()?).stderr(output.try_clone()?);
+        command
+            .stdout(output.try_clone()?)
+            .stderr(output.try_clone()?);
         Process::of(command.spawn()?)
     }
 
@@ -182,10 +208,13 @@ impl Plan {
 
     /// Runs it to its end, at most for `limit`; then it is killed with all that it started. `input` must fit in a pipe.
     pub fn run(&self, input: Option<&[u8]>, limit: Duration) -> Result<Ran, String> {
-        let fail = |error: io::Error| format!("{} cannot be started: {}", self.name(), words(&error));
+        let fail =
+            |error: io::Error| format!("{} cannot be started: {}", self.name(), words(&error));
         let (mut said, output) = io::pipe().map_err(fail)?;
         let mut command = self.build().map_err(fail)?;
-        command.stdout(output.try_clone().map_err(fail)?).stderr(output);
+        command
+            .stdout(output.try_clone().map_err(fail)?)
+            .stderr(output);
         if input.is_some() {
             command.stdin(Stdio::piped());
         }
@@ -233,7 +262,9 @@ impl ProcessEnd {
 
 impl fmt::Display for ProcessEnd {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ProcessEnd::Status(status) = self else { return f.write_str("ended") };
+        let ProcessEnd::Status(status) = self else {
+            return f.write_str("ended");
+        };
         match (status.code(), status.signal()) {
             (Some(code), _) => write!(f, "exited with status {code}"),
             (_, Some(signal)) => write!(f, "died by signal {signal}{}", signal_name(signal)),
@@ -264,7 +295,10 @@ fn signal_name(signal: i32) -> &'static str {
 /// An error of the system without its number.
 pub fn words(error: &io::Error) -> String {
     match error.kind() {
-        io::ErrorKind::NotFound => "it is not there (neither the program nor what its first line names may be missing)".to_owned(),
+        io::ErrorKind::NotFound => {
+            "it is not there (neither the program nor what its first line names may be missing)"
+                .to_owned()
+        }
         io::ErrorKind::PermissionDenied => "it may not be executed (chmod +x)".to_owned(),
         _ => error.to_string(),
     }
@@ -286,13 +320,21 @@ impl Process {
         // It is not waited for yet, so nobody else has its number.
         let fd = pidfd_open(number(pid).ok_or_else(gone)?, PidfdFlags::empty())?;
         let identity = ProcessIdentity::of(pid).ok_or_else(gone)?;
-        Ok(Process { child: Some(child), fd, identity })
+        Ok(Process {
+            child: Some(child),
+            fd,
+            identity,
+        })
     }
 
     /// A process that somebody else started, if it still lives.
     pub fn adopt(identity: ProcessIdentity) -> Option<Process> {
         let fd = pidfd_open(number(identity.pid)?, PidfdFlags::empty()).ok()?;
-        identity.lives().then_some(Process { child: None, fd, identity })
+        identity.lives().then_some(Process {
+            child: None,
+            fd,
+            identity,
+        })
     }
 
     /// Waits for its end, at most until `until`; none: it still runs.
@@ -309,21 +351,37 @@ impl Process {
     }
 
     fn reap(&mut self) -> ProcessEnd {
-        let Some(child) = &mut self.child else { return ProcessEnd::Unseen };
+        let Some(child) = &mut self.child else {
+            return ProcessEnd::Unseen;
+        };
         child.wait().map_or(ProcessEnd::Unseen, ProcessEnd::Status)
     }
 
     /// Keeps the last of what comes from `pipe` until the process ends. Others may go on holding the other end.
-    fn listen(&mut self, pipe: &mut io::PipeReader, until: Instant) -> (Option<ProcessEnd>, String) {
+    fn listen(
+        &mut self,
+        pipe: &mut io::PipeReader,
+        until: Instant,
+    ) -> (Option<ProcessEnd>, String) {
         let mut said = OutputTail::default();
         let mut open = true;
         let ended = loop {
-            let mut ready = [PollFd::new(&self.fd, PollFlags::IN), PollFd::new(&*pipe, PollFlags::IN)];
-            let watched = if open { &mut ready[..] } else { &mut ready[..1] };
+            let mut ready = [
+                PollFd::new(&self.fd, PollFlags::IN),
+                PollFd::new(&*pipe, PollFlags::IN),
+            ];
+            let watched = if open {
+                &mut ready[..]
+            } else {
+                &mut ready[..1]
+            };
             if let Some(0) = poll_until(watched, Some(until)) {
                 break None;
             }
-            let (over, readable) = (!ready[0].revents().is_empty(), open && !ready[1].revents().is_empty());
+            let (over, readable) = (
+                !ready[0].revents().is_empty(),
+                open && !ready[1].revents().is_empty(),
+            );
             if readable {
                 open = said.take(pipe);
             }
@@ -353,7 +411,9 @@ impl OutputTail {
     /// Reads what is there; `false` at the end.
     fn take(&mut self, pipe: &mut io::PipeReader) -> bool {
         let mut chunk = [0; 4096];
-        let Ok(read @ 1..) = pipe.read(&mut chunk) else { return false };
+        let Ok(read @ 1..) = pipe.read(&mut chunk) else {
+            return false;
+        };
         self.bytes.extend_from_slice(&chunk[..read]);
         let surplus = self.bytes.len().saturating_sub(limits::SAID);
         self.bytes.drain(..surplus);
@@ -367,12 +427,22 @@ impl OutputTail {
 
 /// The end of a text, as one line of bounded length.
 pub fn shortened(text: &str, most: usize) -> String {
-    let line = text.split(['\n', '\r']).map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" / ");
-    let clean: String = line.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
+    let line = text
+        .split(['\n', '\r'])
+        .map(str::trim)
+        .filter(|line| !line.is_empty())
+        .collect::<Vec<_>>()
+        .join(" / ");
+    let clean: String = line
+        .chars()
+        .map(|c| if c.is_control() { ' ' } else { c })
+        .collect();
     if clean.len() <= most {
         return clean;
     }
-    let from = (clean.len() - most..=clean.len()).find(|&at| clean.is_char_boundary(at)).unwrap_or(clean.len());
+    let from = (clean.len() - most..=clean.len())
+        .find(|&at| clean.is_char_boundary(at))
+        .unwrap_or(clean.len());
     format!("…{}", &clean[from..])
 }
 
@@ -381,7 +451,11 @@ mod tests {
     use super::*;
 
     fn shell(script: &str) -> Plan {
-        Plan { command: ["sh", "-c", script].map(OsString::from).into(), environment: Vec::new(), folder: "/".into() }
+        Plan {
+            command: ["sh", "-c", script].map(OsString::from).into(),
+            environment: Vec::new(),
+            folder: "/".into(),
+        }
     }
 
     const LONG: Duration = Duration::from_secs(60);
@@ -390,13 +464,29 @@ mod tests {
     fn a_name_with_brackets_and_blanks() {
         let line = "7 (a) b) c) S 1 5 6 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 99 1 2";
         let stat = Stat::parse(7, line).unwrap();
-        assert_eq!((stat.name.as_str(), stat.state, stat.group, stat.session, stat.start), ("a) b) c", 'S', 5, 6, 99));
+        assert_eq!(
+            (
+                stat.name.as_str(),
+                stat.state,
+                stat.group,
+                stat.session,
+                stat.start
+            ),
+            ("a) b) c", 'S', 5, 6, 99)
+        );
         assert_eq!(Stat::parse(7, "7 (cut"), None);
     }
 
     #[test]
     fn ends_are_told_in_words() {
-        let end = |script: &str| shell(script).run(None, LONG).unwrap().ended.unwrap().to_string();
+        let end = |script: &str| {
+            shell(script)
+                .run(None, LONG)
+                .unwrap()
+                .ended
+                .unwrap()
+                .to_string()
+        };
         assert_eq!(end("exit 3"), "exited with status 3");
         assert_eq!(end("kill -9 $$"), "died by signal 9 (SIGKILL)");
         assert!(shell("true").run(None, LONG).unwrap().ended.unwrap().well());
@@ -404,15 +494,28 @@ mod tests {
 
     #[test]
     fn what_is_said_is_kept_from_its_end() {
-        let ran = shell("i=0; while [ $i -lt 2000 ]; do echo line $i; i=$((i+1)); done; echo last >&2").run(None, LONG).unwrap();
+        let ran =
+            shell("i=0; while [ $i -lt 2000 ]; do echo line $i; i=$((i+1)); done; echo last >&2")
+                .run(None, LONG)
+                .unwrap();
         assert!(ran.output.ends_with("line 1999\nlast"), "{}", ran.output);
         assert!(ran.output.len() <= limits::SAID);
     }
 
     #[test]
     fn input_is_given_and_need_not_be_read() {
-        assert_eq!(shell("cat").run(Some(b"hello"), LONG).unwrap().output, "hello");
-        assert!(shell("exit 0").run(Some(&[b'x'; 4096]), LONG).unwrap().ended.unwrap().well());
+        assert_eq!(
+            shell("cat").run(Some(b"hello"), LONG).unwrap().output,
+            "hello"
+        );
+        assert!(
+            shell("exit 0")
+                .run(Some(&[b'x'; 4096]), LONG)
+                .unwrap()
+                .ended
+                .unwrap()
+                .well()
+        );
     }
 
     #[test]
@@ -434,8 +537,16 @@ mod tests {
 
     #[test]
     fn a_program_that_is_not_there() {
-        let plan = Plan { command: vec!["/nowhere/at/all".into()], folder: "/".into(), ..Plan::default() };
-        assert!(plan.run(None, LONG).unwrap_err().contains("/nowhere/at/all cannot be started"));
+        let plan = Plan {
+            command: vec!["/nowhere/at/all".into()],
+            folder: "/".into(),
+            ..Plan::default()
+        };
+        assert!(
+            plan.run(None, LONG)
+                .unwrap_err()
+                .contains("/nowhere/at/all cannot be started")
+        );
     }
 
     #[test]
@@ -456,41 +567,82 @@ mod tests {
             let temp = tempfile::tempdir().unwrap();
             let said = fs::File::create_new(temp.path().join("said")).unwrap();
             shell(look).spawn(&said).unwrap().wait(None);
-            #[expect(clippy::print_stdout, reason = "read by the test that started this one")]
+            #[expect(
+                clippy::print_stdout,
+                reason = "read by the test that started this one"
+            )]
             return println!("{}", fs::read_to_string(temp.path().join("said")).unwrap());
         }
         let odd = "trap '' HUP INT USR1; umask 077; ulimit -c unlimited; ulimit -Sn 777; ulimit -Ss 4096; ulimit -l 64; echo 700 > /proc/self/oom_score_adj; \
                    exec 7< /dev/zero; exec nice -n 5 ionice -c 3 \"$0\" --exact module::process::tests::what_the_daemon_is_like_is_not_handed_on --nocapture";
         let test = std::env::current_exe().unwrap();
-        let output = Command::new("sh").args(["-c", odd]).arg(test).env(INSIDE, "1").env("NOTIFY_SOCKET", "/run/x").output().unwrap();
+        let output = Command::new("sh")
+            .args(["-c", odd])
+            .arg(test)
+            .env(INSIDE, "1")
+            .env("NOTIFY_SOCKET", "/run/x")
+            .output()
+            .unwrap();
         let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        let lines: Vec<Vec<&str>> = said.lines().map(|line| line.split_whitespace().collect()).collect();
+        let lines: Vec<Vec<&str>> = said
+            .lines()
+            .map(|line| line.split_whitespace().collect())
+            .collect();
         let has = |text: &str| {
             let words: Vec<&str> = text.split(' ').collect();
-            assert!(lines.iter().any(|line| line.starts_with(&words)), "no {text:?} in {said}");
+            assert!(
+                lines.iter().any(|line| line.starts_with(&words)),
+                "no {text:?} in {said}"
+            );
         };
         // Who may not lower it keeps what it has.
-        let may = rustix::thread::capabilities(None).unwrap().effective.contains(rustix::thread::CapabilitySet::SYS_RESOURCE);
+        let may = rustix::thread::capabilities(None)
+            .unwrap()
+            .effective
+            .contains(rustix::thread::CapabilitySet::SYS_RESOURCE);
         if may {
-            ["oom 0", "nice 0", "Max locked memory 8388608 8388608"].into_iter().for_each(has);
+            ["oom 0", "nice 0", "Max locked memory 8388608 8388608"]
+                .into_iter()
+                .for_each(has);
         }
-        ["Max open files 1024", "Max core file size 0", "Max stack size 8388608", "umask 0022", "slack 50000"].into_iter().for_each(has);
-        ["SigIgn: 0000000000000000", "SigBlk: 0000000000000000"].into_iter().for_each(has);
-        assert!(!said.contains("/dev/zero") && !said.contains("NOTIFY_SOCKET") && !said.contains("idle"), "{said}");
+        [
+            "Max open files 1024",
+            "Max core file size 0",
+            "Max stack size 8388608",
+            "umask 0022",
+            "slack 50000",
+        ]
+        .into_iter()
+        .for_each(has);
+        ["SigIgn: 0000000000000000", "SigBlk: 0000000000000000"]
+            .into_iter()
+            .for_each(has);
+        assert!(
+            !said.contains("/dev/zero")
+                && !said.contains("NOTIFY_SOCKET")
+                && !said.contains("idle"),
+            "{said}"
+        );
     }
 
     #[test]
     fn a_number_that_was_given_away_is_nobody() {
         let own = ProcessIdentity::of(std::process::id()).unwrap();
         assert!(own.lives());
-        let other = ProcessIdentity { start: own.start + 1, ..own };
+        let other = ProcessIdentity {
+            start: own.start + 1,
+            ..own
+        };
         assert!(!other.lives() && session(other).is_empty() && Process::adopt(other).is_none());
     }
 
     #[test]
     fn texts_become_one_short_line() {
         assert_eq!(shortened("a\n\n b\t\n", 100), "a / b");
-        assert_eq!(shortened(&"ä".repeat(100), 11), format!("…{}", "ä".repeat(5)));
+        assert_eq!(
+            shortened(&"ä".repeat(100), 11),
+            format!("…{}", "ä".repeat(5))
+        );
     }
 
     fn wait_for(what: impl Fn() -> bool) {

@@ -20,7 +20,8 @@ const APPLICATIONS: &str = "understudy-applications.slice";
 const ENGINES: &str = "understudy-engines.slice";
 const DAEMON: &str = "understudy.service";
 /// Who is asked for a scope: service, object, interface.
-const MANAGER: &str = "org.freedesktop.systemd1 /org/freedesktop/systemd1 org.freedesktop.systemd1.Manager";
+const MANAGER: &str =
+    "org.freedesktop.systemd1 /org/freedesktop/systemd1 org.freedesktop.systemd1.Manager";
 
 /// The programs by which systemd is told and asked.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,12 +35,19 @@ impl Systemd {
     /// Of this machine, if systemd runs here.
     pub fn detect() -> Option<Systemd> {
         let here = Path::new(RUNS).is_dir();
-        here.then(|| Systemd { systemctl: "systemctl".into(), systemd_run: "systemd-run".into(), busctl: "busctl".into() })
+        here.then(|| Systemd {
+            systemctl: "systemctl".into(),
+            systemd_run: "systemd-run".into(),
+            busctl: "busctl".into(),
+        })
     }
 
     /// `systemctl VERB… UNIT`
     pub fn control(&self, verb: &[&str], unit: &str) -> Vec<OsString> {
-        let mut command = vec![self.systemctl.clone().into_os_string(), "--no-ask-password".into()];
+        let mut command = vec![
+            self.systemctl.clone().into_os_string(),
+            "--no-ask-password".into(),
+        ];
         command.extend(verb.iter().map(OsString::from));
         // A unit's name may begin with a dash.
         command.extend(["--".into(), unit.into()]);
@@ -64,45 +72,102 @@ impl Systemd {
     pub fn move_out(&self, module: &str, engines: &[u32]) -> Result<(), String> {
         let here = |pid: &str| fs::read_to_string(format!("/proc/{pid}/cgroup")).ok();
         let (own, engines) = (here("self"), engines.iter().map(u32::to_string));
-        let engines: Vec<String> = engines.filter(|pid| own.is_some() && here(pid) == own).collect();
-        let Some(first) = engines.first() else { return Ok(()) };
+        let engines: Vec<String> = engines
+            .filter(|pid| own.is_some() && here(pid) == own)
+            .collect();
+        let Some(first) = engines.first() else {
+            return Ok(());
+        };
         // Applications are stopped before what they write to.
-        let scope = format!("understudy-{module}-engine-{first}.scope fail 4 Slice s {ENGINES} CollectMode s inactive-or-failed");
-        let order = format!("Before as 2 {DAEMON} {APPLICATIONS} PIDs au {} {} 0", engines.len(), engines.join(" "));
-        let words = ["call", MANAGER, "StartTransientUnit ssa(sv)a(sa(sv))", &scope, &order].join(" ");
+        let scope = format!(
+            "understudy-{module}-engine-{first}.scope fail 4 Slice s {ENGINES} CollectMode s inactive-or-failed"
+        );
+        let order = format!(
+            "Before as 2 {DAEMON} {APPLICATIONS} PIDs au {} {} 0",
+            engines.len(),
+            engines.join(" ")
+        );
+        let words = [
+            "call",
+            MANAGER,
+            "StartTransientUnit ssa(sv)a(sa(sv))",
+            &scope,
+            &order,
+        ]
+        .join(" ");
         let mut command = vec![self.busctl.clone().into_os_string()];
         command.extend(words.split(' ').map(OsString::from));
-        Plan { command, folder: "/".into(), ..Plan::default() }.must("busctl", limits::UNIT_ANSWER)
+        Plan {
+            command,
+            folder: "/".into(),
+            ..Plan::default()
+        }
+        .must("busctl", limits::UNIT_ANSWER)
     }
 
     /// Kills what is left in the scope of what was started, if anything is: processes that left their session as well.
     pub fn kill_scope(&self, module: &str) {
         let command = self.control(&["kill", "--signal=SIGKILL"], &scope(module));
         // There is no such scope any more in most cases, and that is a failure to systemctl.
-        let _ = Plan { command, folder: "/".into(), ..Plan::default() }.run(None, limits::UNIT_ANSWER);
+        let _ = Plan {
+            command,
+            folder: "/".into(),
+            ..Plan::default()
+        }
+        .run(None, limits::UNIT_ANSWER);
     }
 
     /// The machine is being switched off or started anew.
     pub fn goes_down(&self) -> bool {
-        let command = vec![self.systemctl.clone().into_os_string(), "is-system-running".into()];
-        let ran = Plan { command, folder: "/".into(), ..Plan::default() }.run(None, limits::UNIT_ANSWER);
+        let command = vec![
+            self.systemctl.clone().into_os_string(),
+            "is-system-running".into(),
+        ];
+        let ran = Plan {
+            command,
+            folder: "/".into(),
+            ..Plan::default()
+        }
+        .run(None, limits::UNIT_ANSWER);
         ran.is_ok_and(|ran| ran.output.trim() == "stopping")
     }
 
     /// How a unit stands.
     pub fn ask(&self, unit: &str, limit: Duration) -> Result<UnitState, String> {
-        let command = self.control(&["show", "--property=LoadState,ActiveState,SubState,Result"], unit);
-        let ran = Plan { command, folder: "/".into(), ..Plan::default() }.run(None, limit)?;
+        let command = self.control(
+            &["show", "--property=LoadState,ActiveState,SubState,Result"],
+            unit,
+        );
+        let ran = Plan {
+            command,
+            folder: "/".into(),
+            ..Plan::default()
+        }
+        .run(None, limit)?;
         match &ran {
-            Ran { ended: Some(end), .. } if end.well() => UnitState::parse(&ran.output).ok_or_else(|| odd(unit, &ran.output)),
-            Ran { ended: Some(end), output } => Err(format!("systemctl show {unit} {end}: {}", shortened(output, limits::SHOWN))),
-            Ran { ended: None, .. } => Err(format!("systemd does not answer about {unit} within {}", humantime::format_duration(limit))),
+            Ran {
+                ended: Some(end), ..
+            } if end.well() => UnitState::parse(&ran.output).ok_or_else(|| odd(unit, &ran.output)),
+            Ran {
+                ended: Some(end),
+                output,
+            } => Err(format!(
+                "systemctl show {unit} {end}: {}",
+                shortened(output, limits::SHOWN)
+            )),
+            Ran { ended: None, .. } => Err(format!(
+                "systemd does not answer about {unit} within {}",
+                humantime::format_duration(limit)
+            )),
         }
     }
 }
 
 fn odd(unit: &str, output: &str) -> String {
-    format!("systemctl says of {unit} what is not understood: {}", shortened(output, limits::SHOWN))
+    format!(
+        "systemctl says of {unit} what is not understood: {}",
+        shortened(output, limits::SHOWN)
+    )
 }
 
 /// The scope of what a module starts.
@@ -164,10 +229,15 @@ mod tests {
 
     #[test]
     fn answers_are_read() {
-        let up = UnitState::parse("LoadState=loaded\nActiveState=active\nSubState=running\nResult=success\n").unwrap();
+        let up = UnitState::parse(
+            "LoadState=loaded\nActiveState=active\nSubState=running\nResult=success\n",
+        )
+        .unwrap();
         assert!(up.up() && !up.over());
         assert_eq!(up.words(), "is active (running)");
-        let failed = UnitState::parse("Result=exit-code\nActiveState=failed\nSubState=failed\nNew=1").unwrap();
+        let failed =
+            UnitState::parse("Result=exit-code\nActiveState=failed\nSubState=failed\nNew=1")
+                .unwrap();
         assert!(failed.over() && !failed.up());
         assert_eq!(failed.words(), "is failed (failed, exit-code)");
         assert_eq!(UnitState::parse("nonsense"), None);

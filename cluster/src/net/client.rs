@@ -26,13 +26,26 @@ pub struct Client {
 
 impl Client {
     /// `peer`: who is expected at `addresses`, which are in order of networks; none for any node of the cluster.
-    pub fn new(me: Identity, peer: Option<NodeId>, addresses: Vec<SocketAddr>, keys: Keys) -> Client {
+    pub fn new(
+        me: Identity,
+        peer: Option<NodeId>,
+        addresses: Vec<SocketAddr>,
+        keys: Keys,
+    ) -> Client {
         Client::among(me, peer, addresses, keys, Serials::default())
     }
 
     /// The same, who knows which servers were replaced: none of those is taken for the node.
-    pub fn among(me: Identity, peer: Option<NodeId>, addresses: Vec<SocketAddr>, keys: Keys, serials: Serials) -> Client {
-        Client { line: Line::new(LinePurpose::Control { me, peer, serials }, addresses, keys) }
+    pub fn among(
+        me: Identity,
+        peer: Option<NodeId>,
+        addresses: Vec<SocketAddr>,
+        keys: Keys,
+        serials: Serials,
+    ) -> Client {
+        Client {
+            line: Line::new(LinePurpose::Control { me, peer, serials }, addresses, keys),
+        }
     }
 
     /// Asks, and waits for the answer at most `timeout`. The request is sent once at most: see [`CallError`] for what is known afterwards.
@@ -63,7 +76,9 @@ impl Client {
 /// # Errors
 /// Of the last address, when none can be reached within [`limits::CONNECT_TIMEOUT`].
 pub fn connect_replication(addresses: &[SocketAddr], module: &str) -> io::Result<TcpStream> {
-    let preface = Preface::Replication { module: module.to_owned() };
+    let preface = Preface::Replication {
+        module: module.to_owned(),
+    };
     preface.encode()?;
     let attempt = move |address: &SocketAddr, deadline: Instant| -> io::Result<TcpStream> {
         let left = deadline.saturating_duration_since(Instant::now());
@@ -78,7 +93,9 @@ pub fn connect_replication(addresses: &[SocketAddr], module: &str) -> io::Result
             Ok(stream)
         }
         Err(mut failed) => Err(match failed.pop() {
-            Some((at, error)) => io::Error::new(error.kind(), format!("{}: {error}", addresses[at])),
+            Some((at, error)) => {
+                io::Error::new(error.kind(), format!("{}: {error}", addresses[at]))
+            }
             None => io::Error::new(io::ErrorKind::TimedOut, "no address answered in time"),
         }),
     }
@@ -97,7 +114,9 @@ pub enum CallError {
     #[error("no answer in time; whether the request was carried out is not known")]
     Timeout,
     /// The request was sent, at least in part, and the connection ended. It may have been carried out.
-    #[error("the connection ended before the answer: {0}; whether the request was carried out is not known")]
+    #[error(
+        "the connection ended before the answer: {0}; whether the request was carried out is not known"
+    )]
     Interrupted(String),
     /// More than a message may be.
     #[error("a request of {0} bytes is too long: at most {most}", most = limits::MESSAGE)]
@@ -115,19 +134,27 @@ impl CallError {
         }
     }
 
-    pub(super) fn unreachable(addresses: &[SocketAddr], failed: Vec<(usize, HandshakeError)>) -> CallError {
+    pub(super) fn unreachable(
+        addresses: &[SocketAddr],
+        failed: Vec<(usize, HandshakeError)>,
+    ) -> CallError {
         // Who was reached and said no is worth more than who was not reached.
         let refusal = failed.iter().find_map(|(at, error)| match error {
-            HandshakeError::Timeout | HandshakeError::Closed | HandshakeError::Io(_) | HandshakeError::Wire(_) => None,
+            HandshakeError::Timeout
+            | HandshakeError::Closed
+            | HandshakeError::Io(_)
+            | HandshakeError::Wire(_) => None,
             refusal => Some(format!("{}: {refusal}", addresses[*at])),
         });
         if let Some(refusal) = refusal {
             return CallError::Refused(refusal);
         }
-        let told = addresses.iter().enumerate().map(|(at, address)| match failed.iter().find(|(which, _)| *which == at) {
-            Some((_, HandshakeError::Io(error))) => format!("{address}: {error}"),
-            Some((_, error)) => format!("{address}: {error}"),
-            None => format!("{address}: no answer in time"),
+        let told = addresses.iter().enumerate().map(|(at, address)| {
+            match failed.iter().find(|(which, _)| *which == at) {
+                Some((_, HandshakeError::Io(error))) => format!("{address}: {error}"),
+                Some((_, error)) => format!("{address}: {error}"),
+                None => format!("{address}: no answer in time"),
+            }
         });
         CallError::Unreachable(told.collect::<Vec<_>>().join("; "))
     }
@@ -168,7 +195,14 @@ struct Idle {
 impl Line {
     /// Nothing is connected before the first call.
     pub fn new(purpose: LinePurpose, addresses: Vec<SocketAddr>, keys: Keys) -> Line {
-        Line { purpose, keys, addresses, best: AtomicUsize::new(0), idle: Mutex::default(), number: AtomicU64::new(1) }
+        Line {
+            purpose,
+            keys,
+            addresses,
+            best: AtomicUsize::new(0),
+            idle: Mutex::default(),
+            number: AtomicU64::new(1),
+        }
     }
 
     /// Where the other end is looked for, in order of networks.
@@ -187,7 +221,13 @@ impl Line {
             None => self.connect(deadline)?,
         };
         let number = self.number.fetch_add(1, Ordering::Relaxed);
-        let answer = exchange(&mut secure, (MessageKind::Request, MessageKind::Answer), number, request, deadline)?;
+        let answer = exchange(
+            &mut secure,
+            (MessageKind::Request, MessageKind::Answer),
+            number,
+            request,
+            deadline,
+        )?;
         self.keep(secure);
         Ok(answer)
     }
@@ -210,8 +250,17 @@ impl Line {
             }
             let number = self.number.fetch_add(1, Ordering::Relaxed);
             // With one network only there is nothing better to do than to wait for it, but some time must be left to connect anew.
-            let patience = limits::PROBE.min(deadline.saturating_duration_since(Instant::now()) / 3);
-            if exchange(&mut secure, (MessageKind::Ping, MessageKind::Pong), number, &[], Instant::now() + patience).is_ok() {
+            let patience =
+                limits::PROBE.min(deadline.saturating_duration_since(Instant::now()) / 3);
+            if exchange(
+                &mut secure,
+                (MessageKind::Ping, MessageKind::Pong),
+                number,
+                &[],
+                Instant::now() + patience,
+            )
+            .is_ok()
+            {
                 return Some(secure);
             }
             // What does not carry here does not carry on the others either, as a rule.
@@ -224,19 +273,26 @@ impl Line {
         if idle.len() >= limits::IDLE_CONNECTIONS {
             idle.remove(0);
         }
-        idle.push(Idle { secure, heard: Instant::now() });
+        idle.push(Idle {
+            secure,
+            heard: Instant::now(),
+        });
     }
 
     fn connect(&self, deadline: Instant) -> Result<Secure, CallError> {
         if self.addresses.is_empty() {
             return Err(CallError::Unreachable("no address is known".into()));
         }
-        let best = self.best.load(Ordering::Relaxed).min(self.addresses.len() - 1);
+        let best = self
+            .best
+            .load(Ordering::Relaxed)
+            .min(self.addresses.len() - 1);
         let mut order: Vec<usize> = (0..self.addresses.len()).collect();
         order[..=best].rotate_right(1);
         let candidates: Vec<SocketAddr> = order.iter().map(|&at| self.addresses[at]).collect();
         let (purpose, keys) = (self.purpose.clone(), self.keys.clone());
-        let attempt = move |address: &SocketAddr, deadline| open(&purpose, &keys, *address, deadline);
+        let attempt =
+            move |address: &SocketAddr, deadline| open(&purpose, &keys, *address, deadline);
         match first_connected(&candidates, limits::HEAD_START, deadline, attempt) {
             Ok((won, secure)) => {
                 self.best.store(order[won], Ordering::Relaxed);
@@ -255,16 +311,25 @@ fn exchange(
     bytes: &[u8],
     deadline: Instant,
 ) -> Result<Vec<u8>, CallError> {
-    secure.send(ask, number, bytes, deadline).map_err(CallError::interrupted)?;
+    secure
+        .send(ask, number, bytes, deadline)
+        .map_err(CallError::interrupted)?;
     let answer = secure.recv(deadline).map_err(CallError::interrupted)?;
     if (answer.kind, answer.number) == (expected, number) {
         Ok(answer.bytes)
     } else {
-        Err(CallError::interrupted(SecureError::Malformed("an answer to another question")))
+        Err(CallError::interrupted(SecureError::Malformed(
+            "an answer to another question",
+        )))
     }
 }
 
-fn open(purpose: &LinePurpose, keys: &Keys, address: SocketAddr, deadline: Instant) -> Result<Secure, HandshakeError> {
+fn open(
+    purpose: &LinePurpose,
+    keys: &Keys,
+    address: SocketAddr,
+    deadline: Instant,
+) -> Result<Secure, HandshakeError> {
     let left = deadline.saturating_duration_since(Instant::now());
     if left.is_zero() {
         return Err(HandshakeError::Timeout);
@@ -272,11 +337,20 @@ fn open(purpose: &LinePurpose, keys: &Keys, address: SocketAddr, deadline: Insta
     let stream = TcpStream::connect_timeout(&address, left)?;
     let deadline = deadline.min(Instant::now() + limits::HANDSHAKE_TIMEOUT);
     match purpose {
-        LinePurpose::Witness => Ok(Secure::connect(stream, &keys.auth(), Channel::Witness, &[], deadline)?.0),
+        LinePurpose::Witness => {
+            Ok(Secure::connect(stream, &keys.auth(), Channel::Witness, &[], deadline)?.0)
+        }
         LinePurpose::Control { me, peer, serials } => {
             Preface::Control.write(&stream, limits::PREFACE_TIMEOUT)?;
-            let (secure, hello) = Secure::connect(stream, &keys.auth(), Channel::Control, &me.encode(), deadline)?;
-            let other = Identity::decode(&hello).ok_or(HandshakeError::Malformed("its hello cannot be read"))?;
+            let (secure, hello) = Secure::connect(
+                stream,
+                &keys.auth(),
+                Channel::Control,
+                &me.encode(),
+                deadline,
+            )?;
+            let other = Identity::decode(&hello)
+                .ok_or(HandshakeError::Malformed("its hello cannot be read"))?;
             if let Some(objection) = me.objection(&other, serials) {
                 return Err(HandshakeError::Refusing(objection));
             }
@@ -317,19 +391,31 @@ where
             break;
         }
         if started < candidates.len() && (now >= next_start || failed.len() == started) {
-            let (index, candidate, attempt, tell) = (started, candidates[started].clone(), attempt.clone(), tell.clone());
+            let (index, candidate, attempt, tell) = (
+                started,
+                candidates[started].clone(),
+                attempt.clone(),
+                tell.clone(),
+            );
             started += 1;
             next_start = now + head_start;
             let run = move || {
                 // Nobody listens any more when another one has won.
                 let _ = tell.send((index, attempt(&candidate, deadline)));
             };
-            if let Err(error) = std::thread::Builder::new().name("connect".into()).spawn(run) {
+            if let Err(error) = std::thread::Builder::new()
+                .name("connect".into())
+                .spawn(run)
+            {
                 failed.push((index, E::from(error)));
             }
             continue;
         }
-        let until = if started < candidates.len() { next_start.min(deadline) } else { deadline };
+        let until = if started < candidates.len() {
+            next_start.min(deadline)
+        } else {
+            deadline
+        };
         match hear.recv_timeout(until.saturating_duration_since(now)) {
             Ok((index, Ok(won))) => return Ok((index, won)),
             Ok((index, Err(error))) => failed.push((index, error)),
@@ -353,26 +439,42 @@ mod tests {
 
     #[test]
     fn a_failure_starts_the_next_one_at_once_and_a_slow_one_does_not_hold_it_up() {
-        let won =
-            first_connected(&["bad", "good"], LONG, far(), |name, _| if *name == "good" { Ok(7) } else { Err(io::Error::other("bad")) });
+        let won = first_connected(&["bad", "good"], LONG, far(), |name, _| {
+            if *name == "good" {
+                Ok(7)
+            } else {
+                Err(io::Error::other("bad"))
+            }
+        });
         assert_eq!(won.expect("the second one"), (1, 7));
         let (release, held) = bounded::<()>(0);
-        let won = first_connected(&["slow", "good"], Duration::from_millis(1), far(), move |name, _| {
-            if *name == "slow" {
-                let _ = held.recv();
-            }
-            Ok::<_, io::Error>(*name)
-        });
+        let won = first_connected(
+            &["slow", "good"],
+            Duration::from_millis(1),
+            far(),
+            move |name, _| {
+                if *name == "slow" {
+                    let _ = held.recv();
+                }
+                Ok::<_, io::Error>(*name)
+            },
+        );
         assert_eq!(won.expect("the second one"), (1, "good"));
         drop(release);
     }
 
     #[test]
     fn all_failures_are_told_and_the_deadline_holds() {
-        let lost =
-            first_connected(&[1, 2, 3], LONG, far(), |number, _| Err::<(), _>(io::Error::other(number.to_string()))).expect_err("none");
-        assert_eq!(lost.iter().map(|(index, _)| *index).collect::<Vec<_>>(), [0, 1, 2]);
-        let past = first_connected(&[1], LONG, Instant::now(), |_, _| Ok::<_, io::Error>(())).expect_err("too late");
+        let lost = first_connected(&[1, 2, 3], LONG, far(), |number, _| {
+            Err::<(), _>(io::Error::other(number.to_string()))
+        })
+        .expect_err("none");
+        assert_eq!(
+            lost.iter().map(|(index, _)| *index).collect::<Vec<_>>(),
+            [0, 1, 2]
+        );
+        let past = first_connected(&[1], LONG, Instant::now(), |_, _| Ok::<_, io::Error>(()))
+            .expect_err("too late");
         assert!(past.is_empty());
     }
 }

@@ -112,7 +112,10 @@ impl Undecodable {
 impl Message {
     /// A failure.
     pub fn error(code: impl Into<String>, reason: impl Into<String>) -> Message {
-        Message::Error { code: code.into(), reason: reason.into() }
+        Message::Error {
+            code: code.into(),
+            reason: reason.into(),
+        }
     }
 
     /// For the wire: the version (2 bytes, little endian), then the message.
@@ -124,9 +127,13 @@ impl Message {
 
     /// From the wire.
     pub fn decode(bytes: &[u8]) -> Result<Message, Undecodable> {
-        let Some((version, body)) = bytes.split_first_chunk() else { return Err(Undecodable::Unknown("too short".into())) };
+        let Some((version, body)) = bytes.split_first_chunk() else {
+            return Err(Undecodable::Unknown("too short".into()));
+        };
         match u16::from_le_bytes(*version) {
-            VERSION => rmp_serde::from_slice(body).map_err(|why| Undecodable::Unknown(why.to_string())),
+            VERSION => {
+                rmp_serde::from_slice(body).map_err(|why| Undecodable::Unknown(why.to_string()))
+            }
             other => Err(Undecodable::Version(other)),
         }
     }
@@ -185,7 +192,10 @@ impl Preface {
             Preface::Replication { module } => (2, module.as_str()),
         };
         if name.len() > limits::NAME || kind == 2 && !sound(name) {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{name:?} is no name of a module")));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                format!("{name:?} is no name of a module"),
+            ));
         }
         let mut bytes = Vec::with_capacity(FIXED + name.len());
         bytes.extend_from_slice(&MAGIC);
@@ -198,14 +208,21 @@ impl Preface {
     /// Says it on a fresh connection.
     pub fn write(&self, stream: &TcpStream, timeout: Duration) -> io::Result<()> {
         let before = stream.write_timeout()?;
-        Timed { stream, deadline: Instant::now() + timeout }.write_all(&self.encode()?)?;
+        Timed {
+            stream,
+            deadline: Instant::now() + timeout,
+        }
+        .write_all(&self.encode()?)?;
         stream.set_write_timeout(before)
     }
 
     /// Reads it from a fresh connection, in blocking mode, and leaves the connection's timeouts as they were.
     pub fn read(stream: &TcpStream, timeout: Duration) -> Result<Preface, PrefaceError> {
         let before = stream.read_timeout()?;
-        let preface = Preface::read_from(&mut Timed { stream, deadline: Instant::now() + timeout })?;
+        let preface = Preface::read_from(&mut Timed {
+            stream,
+            deadline: Instant::now() + timeout,
+        })?;
         stream.set_read_timeout(before)?;
         Ok(preface)
     }
@@ -215,7 +232,9 @@ impl Preface {
         // Byte by byte at first: whoever says something else shall not be waited for.
         for at in 0..MAGIC.len() {
             match source.read_exact(&mut fixed[at..=at]) {
-                Err(error) if at == 0 && error.kind() == io::ErrorKind::UnexpectedEof => return Err(PrefaceError::Silent),
+                Err(error) if at == 0 && error.kind() == io::ErrorKind::UnexpectedEof => {
+                    return Err(PrefaceError::Silent);
+                }
                 other => other?,
             }
             if fixed[at] != MAGIC[at] {
@@ -230,7 +249,9 @@ impl Preface {
         let length = usize::from(u16::from_le_bytes([low, high]));
         match (kind, length) {
             (1, 0) => Ok(Preface::Control),
-            (1, _) => Err(PrefaceError::Malformed("a control connection with a module")),
+            (1, _) => Err(PrefaceError::Malformed(
+                "a control connection with a module",
+            )),
             (2, 1..=limits::NAME) => {
                 let mut name = vec![0; length];
                 source.read_exact(&mut name)?;
@@ -240,14 +261,19 @@ impl Preface {
                 }
             }
             (2, _) => Err(PrefaceError::Malformed("the length of a name")),
-            _ => Err(PrefaceError::Malformed("an unknown kind of connection: upgrade the older node")),
+            _ => Err(PrefaceError::Malformed(
+                "an unknown kind of connection: upgrade the older node",
+            )),
         }
     }
 }
 
 /// A folder's name: one component of a path, fit for a log.
 fn sound(name: &str) -> bool {
-    !name.is_empty() && name != "." && name != ".." && !name.chars().any(|c| c == '/' || c.is_control())
+    !name.is_empty()
+        && name != "."
+        && name != ".."
+        && !name.chars().any(|c| c == '/' || c.is_control())
 }
 
 #[cfg(test)]
@@ -258,13 +284,30 @@ mod tests {
 
     #[test]
     fn messages_travel_and_unknown_ones_are_answered_with_an_error() {
-        let message = Message::Answer { next: Uuid::from_u128(7), answer: Answer::Yes { abandoned: vec![Uuid::from_u128(8)] } };
+        let message = Message::Answer {
+            next: Uuid::from_u128(7),
+            answer: Answer::Yes {
+                abandoned: vec![Uuid::from_u128(8)],
+            },
+        };
         assert_eq!(Message::decode(&message.encode()), Ok(message.clone()));
-        let unknown = [&VERSION.to_le_bytes()[..], &rmp_serde::to_vec_named(&("Fancy", 1)).expect("encoded")].concat();
+        let unknown = [
+            &VERSION.to_le_bytes()[..],
+            &rmp_serde::to_vec_named(&("Fancy", 1)).expect("encoded"),
+        ]
+        .concat();
         let newer = [&9u16.to_le_bytes()[..], &message.encode()[2..]].concat();
-        for (bytes, expected) in [(unknown, "unknown_message"), (newer, "version"), (vec![], "unknown_message")] {
-            let answer = Message::decode(&Message::answer(&bytes, |_| panic!("not understood"))).expect("an answer");
-            assert!(matches!(answer, Message::Error { code, .. } if code == expected), "{expected}");
+        for (bytes, expected) in [
+            (unknown, "unknown_message"),
+            (newer, "version"),
+            (vec![], "unknown_message"),
+        ] {
+            let answer = Message::decode(&Message::answer(&bytes, |_| panic!("not understood")))
+                .expect("an answer");
+            assert!(
+                matches!(answer, Message::Error { code, .. } if code == expected),
+                "{expected}"
+            );
         }
         let answer = Message::answer(&message.encode(), |message| message);
         assert_eq!(Message::decode(&answer), Ok(message));
@@ -288,7 +331,12 @@ mod tests {
 
     #[test]
     fn both_kinds_are_read_to_their_last_byte_and_no_further() {
-        for preface in [Preface::Control, Preface::Replication { module: "postgres ü".into() }] {
+        for preface in [
+            Preface::Control,
+            Preface::Replication {
+                module: "postgres ü".into(),
+            },
+        ] {
             let mut bytes = preface.encode().expect("sound");
             let length = bytes.len();
             bytes.extend_from_slice(b"the handshake");
@@ -313,8 +361,20 @@ mod tests {
             assert!(told(&bytes).contains("no name"), "{name:?}");
         }
         assert!(matches!(read(b"").0, Err(PrefaceError::Silent)));
-        assert!(Preface::Replication { module: "a/b".into() }.encode().is_err());
-        assert!(Preface::Replication { module: "a".repeat(256) }.encode().is_err());
+        assert!(
+            Preface::Replication {
+                module: "a/b".into()
+            }
+            .encode()
+            .is_err()
+        );
+        assert!(
+            Preface::Replication {
+                module: "a".repeat(256)
+            }
+            .encode()
+            .is_err()
+        );
     }
 
     proptest! {

@@ -84,7 +84,12 @@ pub struct Identity {
 impl Identity {
     /// A node of a cluster.
     pub fn node(cluster: impl Into<String>, node: NodeId, name: impl Into<String>) -> Identity {
-        Identity { cluster: cluster.into(), node: Some(node), name: name.into(), serial: 0 }
+        Identity {
+            cluster: cluster.into(),
+            node: Some(node),
+            name: name.into(),
+            serial: 0,
+        }
     }
 
     /// The server of that name with this number.
@@ -127,12 +132,18 @@ pub struct Serials(Arc<RwLock<Vec<u32>>>);
 impl Serials {
     /// As configured.
     pub fn of(cluster: &Cluster) -> Serials {
-        Serials(Arc::new(RwLock::new(cluster.nodes.iter().map(|node| node.serial).collect())))
+        Serials(Arc::new(RwLock::new(
+            cluster.nodes.iter().map(|node| node.serial).collect(),
+        )))
     }
 
     /// The server that counts; of an unknown node the first one.
     pub fn get(&self, node: NodeId) -> u32 {
-        self.0.read().get(usize::from(node.0)).copied().unwrap_or_default()
+        self.0
+            .read()
+            .get(usize::from(node.0))
+            .copied()
+            .unwrap_or_default()
     }
 
     /// Somebody who is to be believed names this server.
@@ -145,7 +156,9 @@ impl Serials {
 
 /// The number of a replacement ordered now, after `former`.
 pub fn next_serial(former: u32) -> u32 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     let now = u32::try_from(since.as_secs()).unwrap_or(u32::MAX);
     now.max(former.saturating_add(1))
 }
@@ -201,10 +214,18 @@ pub fn datagrams(address: SocketAddr) -> io::Result<UdpSocket> {
 }
 
 fn warn_absent(address: SocketAddr) {
-    tracing::warn!("{} is no address of this host now: it is used as soon as it is", address.ip());
+    tracing::warn!(
+        "{} is no address of this host now: it is used as soon as it is",
+        address.ip()
+    );
 }
 
-fn bound(address: SocketAddr, kind: Type, protocol: Protocol, absent: fn(SocketAddr)) -> io::Result<Socket> {
+fn bound(
+    address: SocketAddr,
+    kind: Type,
+    protocol: Protocol,
+    absent: fn(SocketAddr),
+) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind, Some(protocol))?;
     socket.set_nonblocking(true)?;
     if kind == Type::STREAM {
@@ -236,7 +257,11 @@ pub struct Timed<'a> {
 impl Timed<'_> {
     fn remaining(&self) -> io::Result<Option<std::time::Duration>> {
         let left = self.deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() { Err(io::ErrorKind::TimedOut.into()) } else { Ok(Some(left)) }
+        if left.is_zero() {
+            Err(io::ErrorKind::TimedOut.into())
+        } else {
+            Ok(Some(left))
+        }
     }
 }
 

@@ -1,7 +1,9 @@
 //! Whole messages over one connection: what [`fsrepl::wire`] seals are frames, a message is one or several of them.
 
 use super::{Timed, limits, tune};
-use fsrepl::wire::{Auth, Channel, FrameReader, HandshakeError, Header, Sealer, WireError, handshake};
+use fsrepl::wire::{
+    Auth, Channel, FrameReader, HandshakeError, Header, Sealer, WireError, handshake,
+};
 use std::io::{self, Write};
 use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
@@ -24,7 +26,14 @@ pub enum MessageKind {
 
 impl MessageKind {
     fn of(number: u8) -> Option<MessageKind> {
-        [MessageKind::Request, MessageKind::Answer, MessageKind::Ping, MessageKind::Pong].into_iter().find(|kind| *kind as u8 == number)
+        [
+            MessageKind::Request,
+            MessageKind::Answer,
+            MessageKind::Ping,
+            MessageKind::Pong,
+        ]
+        .into_iter()
+        .find(|kind| *kind as u8 == number)
     }
 }
 
@@ -58,7 +67,11 @@ pub enum SecureError {
 
 impl From<WireError> for SecureError {
     fn from(error: WireError) -> SecureError {
-        if error.is_timeout() { SecureError::Timeout } else { SecureError::Wire(error) }
+        if error.is_timeout() {
+            SecureError::Timeout
+        } else {
+            SecureError::Wire(error)
+        }
     }
 }
 
@@ -101,15 +114,26 @@ impl Secure {
     ) -> Result<(Secure, Vec<u8>), HandshakeError> {
         tune(&stream)?;
         let established = handshake::accept(&stream, auth, deadline, |asked, hello| {
-            if asked == channel { respond(hello) } else { Err("this port is not for connections of that kind".into()) }
+            if asked == channel {
+                respond(hello)
+            } else {
+                Err("this port is not for connections of that kind".into())
+            }
         })?;
         Ok(Secure::new(stream, established))
     }
 
     fn new(stream: TcpStream, established: handshake::Established) -> (Secure, Vec<u8>) {
         let stream = Arc::new(stream);
-        let reader = FrameReader::with_buffer(stream.clone(), established.opener, limits::RECEIVE_BUFFER);
-        let secure = Secure { stream, sealer: established.sealer, reader, out: Vec::new(), key_id: established.key_id };
+        let reader =
+            FrameReader::with_buffer(stream.clone(), established.opener, limits::RECEIVE_BUFFER);
+        let secure = Secure {
+            stream,
+            sealer: established.sealer,
+            reader,
+            out: Vec::new(),
+            key_id: established.key_id,
+        };
         (secure, established.peer_hello)
     }
 
@@ -124,7 +148,13 @@ impl Secure {
     }
 
     /// Sends one message, whole, or fails.
-    pub fn send(&mut self, kind: MessageKind, number: u64, bytes: &[u8], deadline: Instant) -> Result<(), SecureError> {
+    pub fn send(
+        &mut self,
+        kind: MessageKind,
+        number: u64,
+        bytes: &[u8],
+        deadline: Instant,
+    ) -> Result<(), SecureError> {
         if bytes.len() > limits::MESSAGE {
             return Err(SecureError::TooLong(bytes.len()));
         }
@@ -132,10 +162,17 @@ impl Secure {
         let mut part = parts.next().unwrap_or_default();
         loop {
             let more = parts.peek().is_some();
-            let mut header = Header::new(kind as u8).order(number, 0).flags(if more { MORE } else { 0 });
+            let mut header =
+                Header::new(kind as u8)
+                    .order(number, 0)
+                    .flags(if more { MORE } else { 0 });
             self.out.clear();
             self.sealer.seal(&mut header, part, &[], &mut self.out)?;
-            Timed { stream: &self.stream, deadline }.write_all(&self.out)?;
+            Timed {
+                stream: &self.stream,
+                deadline,
+            }
+            .write_all(&self.out)?;
             match parts.next() {
                 Some(next) => part = next,
                 None => return Ok(()),
@@ -148,12 +185,17 @@ impl Secure {
         let mut begun: Option<Sealed> = None;
         loop {
             while let Some(frame) = self.reader.next()? {
-                let kind = MessageKind::of(frame.header.kind).ok_or(SecureError::Malformed("an unknown kind of message"))?;
+                let kind = MessageKind::of(frame.header.kind)
+                    .ok_or(SecureError::Malformed("an unknown kind of message"))?;
                 let number = frame.header.seq.get();
                 if !frame.payload.is_empty() {
                     return Err(SecureError::Malformed("a message with a payload"));
                 }
-                let message = begun.get_or_insert(Sealed { kind, number, bytes: Vec::new() });
+                let message = begun.get_or_insert(Sealed {
+                    kind,
+                    number,
+                    bytes: Vec::new(),
+                });
                 if (message.kind, message.number) != (kind, number) {
                     return Err(SecureError::Malformed("one message inside another"));
                 }

@@ -66,8 +66,22 @@ impl Server {
         handler: Handler,
         replication: Replication,
     ) -> io::Result<Server> {
-        let desk = Arc::new(Dispatcher { me, keys, serials, handler, replication, nonsense: Quiet::default(), refused: Quiet::default() });
-        let acceptor = Acceptor::start("control", binds, limits::CONNECTIONS, friends, Arc::new(move |arrival| desk.take(arrival)))?;
+        let desk = Arc::new(Dispatcher {
+            me,
+            keys,
+            serials,
+            handler,
+            replication,
+            nonsense: Quiet::default(),
+            refused: Quiet::default(),
+        });
+        let acceptor = Acceptor::start(
+            "control",
+            binds,
+            limits::CONNECTIONS,
+            friends,
+            Arc::new(move |arrival| desk.take(arrival)),
+        )?;
         Ok(Server { acceptor })
     }
 
@@ -87,10 +101,16 @@ impl Dispatcher {
         let (stream, from, mut place) = arrival.split();
         match Preface::read(&stream, limits::PREFACE_TIMEOUT) {
             Ok(Preface::Control) => match self.meet(stream, from) {
-                Ok((secure, caller)) if place.promote(secure.stream()) => self.serve(secure, &caller, place),
+                Ok((secure, caller)) if place.promote(secure.stream()) => {
+                    self.serve(secure, &caller, place)
+                }
                 Ok((_, caller)) => {
                     if let Some(unsaid) = self.refused.say() {
-                        tracing::warn!(?caller, unsaid, "too many connections at once: one was closed");
+                        tracing::warn!(
+                            ?caller,
+                            unsaid,
+                            "too many connections at once: one was closed"
+                        );
                     }
                 }
                 Err(why) => {
@@ -113,17 +133,33 @@ impl Dispatcher {
         }
     }
 
-    fn meet(&self, stream: TcpStream, from: SocketAddr) -> Result<(Secure, Caller), HandshakeError> {
+    fn meet(
+        &self,
+        stream: TcpStream,
+        from: SocketAddr,
+    ) -> Result<(Secure, Caller), HandshakeError> {
         let deadline = Instant::now() + limits::HANDSHAKE_TIMEOUT;
         let mut caller = None;
-        let (secure, _) = Secure::accept(stream, &self.keys.auth(), Channel::Control, deadline, |hello| {
-            let Some(other) = Identity::decode(hello) else { return Err("the hello cannot be read: versions differ".into()) };
-            if let Some(objection) = self.me.objection(&other, &self.serials) {
-                return Err(objection);
-            }
-            caller = Some(Caller { node: other.node, name: other.name, from });
-            Ok(self.me.encode())
-        })?;
+        let (secure, _) = Secure::accept(
+            stream,
+            &self.keys.auth(),
+            Channel::Control,
+            deadline,
+            |hello| {
+                let Some(other) = Identity::decode(hello) else {
+                    return Err("the hello cannot be read: versions differ".into());
+                };
+                if let Some(objection) = self.me.objection(&other, &self.serials) {
+                    return Err(objection);
+                }
+                caller = Some(Caller {
+                    node: other.node,
+                    name: other.name,
+                    from,
+                });
+                Ok(self.me.encode())
+            },
+        )?;
         let caller = caller.ok_or(HandshakeError::Malformed("no hello"))?;
         Ok((secure, caller))
     }
@@ -131,7 +167,9 @@ impl Dispatcher {
     fn serve(&self, mut secure: Secure, caller: &Caller, _place: Place) {
         match self.answer_all(&mut secure, caller) {
             SecureError::Timeout => {}
-            SecureError::Wire(error) => tracing::debug!(?caller, %error, "a control connection has ended"),
+            SecureError::Wire(error) => {
+                tracing::debug!(?caller, %error, "a control connection has ended")
+            }
             error => {
                 if let Some(unsaid) = self.refused.say() {
                     tracing::warn!(?caller, unsaid, "a control connection was closed: {error}");
@@ -156,12 +194,23 @@ impl Dispatcher {
             MessageKind::Ping => (MessageKind::Pong, Vec::new()),
             MessageKind::Request => {
                 // Whatever is logged while it is answered names it.
-                let request = tracing::info_span!("request", from = caller.name, number = message.number);
-                (MessageKind::Answer, request.in_scope(|| (self.handler)(caller, message.bytes)))
+                let request =
+                    tracing::info_span!("request", from = caller.name, number = message.number);
+                (
+                    MessageKind::Answer,
+                    request.in_scope(|| (self.handler)(caller, message.bytes)),
+                )
             }
-            MessageKind::Answer | MessageKind::Pong => return Err(SecureError::Malformed("an answer to nothing")),
+            MessageKind::Answer | MessageKind::Pong => {
+                return Err(SecureError::Malformed("an answer to nothing"));
+            }
         };
-        secure.send(kind, message.number, &answer, Instant::now() + limits::ANSWER_TIMEOUT)
+        secure.send(
+            kind,
+            message.number,
+            &answer,
+            Instant::now() + limits::ANSWER_TIMEOUT,
+        )
     }
 }
 
@@ -244,23 +293,49 @@ pub struct Acceptor {
 impl Acceptor {
     /// Listens on all of `binds` (each once), or on none. `most` connections may have proved something at a time; `friends` are known before
     /// they have.
-    pub fn start(name: &str, binds: &[SocketAddr], most: usize, friends: &[IpAddr], take: Arc<Take>) -> io::Result<Acceptor> {
+    pub fn start(
+        name: &str,
+        binds: &[SocketAddr],
+        most: usize,
+        friends: &[IpAddr],
+        take: Arc<Take>,
+    ) -> io::Result<Acceptor> {
         let mut listeners = Vec::new();
         for (at, bind) in binds.iter().enumerate() {
             if !binds[..at].contains(bind) {
-                let told = |error: io::Error| io::Error::new(error.kind(), format!("cannot listen on {bind}: {error}"));
+                let told = |error: io::Error| {
+                    io::Error::new(error.kind(), format!("cannot listen on {bind}: {error}"))
+                };
                 listeners.push(super::listen(*bind).map_err(told)?);
             }
         }
-        let addresses = listeners.iter().map(TcpListener::local_addr).collect::<io::Result<_>>()?;
+        let addresses = listeners
+            .iter()
+            .map(TcpListener::local_addr)
+            .collect::<io::Result<_>>()?;
         let (wake, woken) = UnixStream::pair()?;
-        let (strangers, streams) = (PortSlots::new(limits::STRANGERS, limits::STRANGERS_EACH), Mutex::default());
+        let (strangers, streams) = (
+            PortSlots::new(limits::STRANGERS, limits::STRANGERS_EACH),
+            Mutex::default(),
+        );
         strangers.know(friends.iter().copied());
-        let book = Arc::new(Book { most, strangers, streams, ended: AtomicBool::new(false), full: Quiet::default() });
+        let book = Arc::new(Book {
+            most,
+            strangers,
+            streams,
+            ended: AtomicBool::new(false),
+            full: Quiet::default(),
+        });
         let accepting = book.clone();
-        let thread =
-            std::thread::Builder::new().name(format!("{name}-accept")).spawn(move || accept(&accepting, &listeners, &woken, &take))?;
-        Ok(Acceptor { book, addresses, wake, thread: Some(thread) })
+        let thread = std::thread::Builder::new()
+            .name(format!("{name}-accept"))
+            .spawn(move || accept(&accepting, &listeners, &woken, &take))?;
+        Ok(Acceptor {
+            book,
+            addresses,
+            wake,
+            thread: Some(thread),
+        })
     }
 
     /// Where it listens: of interest when a port was 0.
@@ -289,7 +364,10 @@ impl Drop for Acceptor {
 
 fn accept(book: &Arc<Book>, listeners: &[TcpListener], woken: &UnixStream, take: &Arc<Take>) {
     while !book.ended.load(Ordering::SeqCst) {
-        let mut fds: Vec<PollFd<'_>> = listeners.iter().map(|listener| PollFd::new(listener, PollFlags::IN)).collect();
+        let mut fds: Vec<PollFd<'_>> = listeners
+            .iter()
+            .map(|listener| PollFd::new(listener, PollFlags::IN))
+            .collect();
         fds.push(PollFd::new(woken, PollFlags::IN));
         match poll(&mut fds, None) {
             Ok(_) | Err(Errno::INTR) => {}
@@ -301,7 +379,11 @@ fn accept(book: &Arc<Book>, listeners: &[TcpListener], woken: &UnixStream, take:
         for listener in listeners {
             match listener.accept() {
                 Ok((stream, from)) => welcome(book, stream, from, take),
-                Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
+                    ) => {}
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
                     if let Some(unsaid) = book.full.say() {
@@ -321,12 +403,25 @@ fn welcome(book: &Arc<Book>, stream: TcpStream, from: SocketAddr, take: &Arc<Tak
         }
         return;
     };
-    let place = Place { book: book.clone(), stranger: Some(stranger), number: None };
+    let place = Place {
+        book: book.clone(),
+        stranger: Some(stranger),
+        number: None,
+    };
     if stream.set_nonblocking(false).is_err() {
         return;
     }
-    let (take, arrival) = (take.clone(), Arrival { stream, from, place });
-    if let Err(error) = std::thread::Builder::new().name("connection".into()).spawn(move || take(arrival))
+    let (take, arrival) = (
+        take.clone(),
+        Arrival {
+            stream,
+            from,
+            place,
+        },
+    );
+    if let Err(error) = std::thread::Builder::new()
+        .name("connection".into())
+        .spawn(move || take(arrival))
         && let Some(unsaid) = book.full.say()
     {
         tracing::warn!(%error, %from, unsaid, "no thread for a connection: it was closed");

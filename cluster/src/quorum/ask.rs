@@ -7,7 +7,9 @@
 
 use super::{QuorumKind, witness};
 use crate::heartbeat::Profile;
-use crate::replica::{Candidate, Data, Generation, Leader, Relation, Replica, Right, elect, relation};
+use crate::replica::{
+    Candidate, Data, Generation, Leader, Relation, Replica, Right, elect, relation,
+};
 use crate::{Moment, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -80,7 +82,11 @@ enum Heard {
 /// disk is put back in time finds out.
 pub fn notice(by: NodeId, replica: &Replica) -> Option<witness::WitnessRequest> {
     let next = replica.current?;
-    Some(witness::WitnessRequest::Claim { by, lineage: replica.lineage(), next })
+    Some(witness::WitnessRequest::Claim {
+        by,
+        lineage: replica.lineage(),
+        next,
+    })
 }
 
 /// The question, until it is answered.
@@ -106,7 +112,13 @@ pub struct LeadRequest {
 
 impl LeadRequest {
     /// `question.from.replica.intent` is on disk and is `question.next`. `late`: the peer may have been lost long ago.
-    pub fn new(kind: QuorumKind, profile: Profile, question: PeerQuestion, now: Moment, late: bool) -> LeadRequest {
+    pub fn new(
+        kind: QuorumKind,
+        profile: Profile,
+        question: PeerQuestion,
+        now: Moment,
+        late: bool,
+    ) -> LeadRequest {
         LeadRequest {
             kind,
             profile,
@@ -140,37 +152,57 @@ impl LeadRequest {
 
     /// The peer lives and says no for now.
     pub fn peer_says_no(&self, now: Moment) -> bool {
-        self.not_now.is_some_and(|at| now.saturating_sub(at) < self.profile.promote)
+        self.not_now
+            .is_some_and(|at| now.saturating_sub(at) < self.profile.promote)
     }
 
     /// Takes in what happened; tells what to send, and the end if there is one.
     pub fn step(&mut self, now: Moment, event: AskEvent) -> (Vec<AskSend>, Option<LeadDecision>) {
         match event {
-            AskEvent::Peer(next, answer) if next == self.question.next => self.heard_peer(now, answer),
+            AskEvent::Peer(next, answer) if next == self.question.next => {
+                self.heard_peer(now, answer)
+            }
             AskEvent::Witness(reply) => self.heard_witness(now, &reply),
             AskEvent::Pong => self.heard_tiebreaker(now),
             AskEvent::Lives => self.lives = true,
             AskEvent::Peer(..) | AskEvent::Tick => {}
         }
         let verdict = self.verdict(now);
-        let send = if verdict.is_some() { Vec::new() } else { self.send(now) };
+        let send = if verdict.is_some() {
+            Vec::new()
+        } else {
+            self.send(now)
+        };
         (send, verdict)
     }
 
     fn heard_peer(&mut self, now: Moment, answer: Answer) {
         match answer {
-            Answer::Yes { abandoned } => self.peer = Some(LeadDecision::Granted { by: Granter::Peer, superseded: abandoned }),
-            Answer::No(LeadRefusal::Newer) => {
-                self.peer = Some(LeadDecision::Refused { reason: "the other node has gone on with newer data" })
+            Answer::Yes { abandoned } => {
+                self.peer = Some(LeadDecision::Granted {
+                    by: Granter::Peer,
+                    superseded: abandoned,
+                })
             }
-            Answer::No(LeadRefusal::Serving | LeadRefusal::Leads | LeadRefusal::Parted) => self.not_now = Some(now),
+            Answer::No(LeadRefusal::Newer) => {
+                self.peer = Some(LeadDecision::Refused {
+                    reason: "the other node has gone on with newer data",
+                })
+            }
+            Answer::No(LeadRefusal::Serving | LeadRefusal::Leads | LeadRefusal::Parted) => {
+                self.not_now = Some(now)
+            }
         }
     }
 
     fn heard_witness(&mut self, now: Moment, reply: &witness::Reply) {
         match reply {
-            witness::Reply::Granted { generation } if *generation == self.question.next => self.quorum = Heard::Granted,
-            witness::Reply::Refused { .. } if self.quorum == Heard::Nothing => self.quorum = Heard::Refused(now),
+            witness::Reply::Granted { generation } if *generation == self.question.next => {
+                self.quorum = Heard::Granted
+            }
+            witness::Reply::Refused { .. } if self.quorum == Heard::Nothing => {
+                self.quorum = Heard::Refused(now)
+            }
             // A blank one cannot tell; a query's answer tells nothing.
             _ => {}
         }
@@ -187,15 +219,28 @@ impl LeadRequest {
     /// A tiebreaker does not know whom it answered before. One who was cut off from it, or did not run, may have been
     /// passed over: as soon as it reaches the tiebreaker it reaches a peer that lives, too, and waits for what that says.
     fn tiebreaker_decides(&self, now: Moment) -> bool {
-        let Profile { pulse, degrade, promote, patience, .. } = self.profile;
-        let Some((first, last)) = self.pongs else { return false };
+        let Profile {
+            pulse,
+            degrade,
+            promote,
+            patience,
+            ..
+        } = self.profile;
+        let Some((first, last)) = self.pongs else {
+            return false;
+        };
         let serving = self.question.from.serving;
         let settled = if serving { Moment::ZERO } else { pulse * 5 };
         // A primary: before the peer may ask. Another one: its first question.
-        let in_time = if serving { promote.saturating_sub(degrade) } else { patience + settled };
+        let in_time = if serving {
+            promote.saturating_sub(degrade)
+        } else {
+            patience + settled
+        };
         let late = self.late || first.saturating_sub(self.since) > in_time;
         // It has answered all that time, and not once.
-        let answers = last.saturating_sub(first) >= if late { promote.max(REACHED) } else { settled };
+        let answers =
+            last.saturating_sub(first) >= if late { promote.max(REACHED) } else { settled };
         let peer_lives = self.lives && !serving;
         answers && (!peer_lives || now.saturating_sub(self.since) >= promote * 2)
     }
@@ -206,14 +251,20 @@ impl LeadRequest {
 
     /// Without a memory of its own, a disk that was put back in time would start with what it was then.
     fn own_right_counts(&self) -> bool {
-        self.right() == Right::Here && !(self.question.from.replica.rebooted && self.kind.remembers())
+        self.right() == Right::Here
+            && !(self.question.from.replica.rebooted && self.kind.remembers())
     }
 
     fn verdict(&self, now: Moment) -> Option<LeadDecision> {
         if self.peer.is_some() {
             return self.peer.clone();
         }
-        let granted = |by| Some(LeadDecision::Granted { by, superseded: Vec::new() });
+        let granted = |by| {
+            Some(LeadDecision::Granted {
+                by,
+                superseded: Vec::new(),
+            })
+        };
         if self.own_right_counts() {
             return granted(Granter::Own);
         }
@@ -225,18 +276,28 @@ impl LeadRequest {
         match (self.kind, self.quorum) {
             (QuorumKind::Witness, Heard::Granted) => granted(Granter::Witness),
             // The claim that won may be one that the peer gives up: its answer would say so.
-            (QuorumKind::Witness, Heard::Refused(at)) if now.saturating_sub(at) >= self.profile.patience => {
-                Some(LeadDecision::Refused { reason: "the quorum has granted another generation" })
+            (QuorumKind::Witness, Heard::Refused(at))
+                if now.saturating_sub(at) >= self.profile.patience =>
+            {
+                Some(LeadDecision::Refused {
+                    reason: "the quorum has granted another generation",
+                })
             }
-            (QuorumKind::Tiebreaker, _) if patient && self.tiebreaker_decides(now) => granted(Granter::Tiebreaker),
+            (QuorumKind::Tiebreaker, _) if patient && self.tiebreaker_decides(now) => {
+                granted(Granter::Tiebreaker)
+            }
             (QuorumKind::None, _) if patient && !self.peer_says_no(now) => granted(Granter::Nobody),
             _ => None,
         }
     }
 
     fn send(&mut self, now: Moment) -> Vec<AskSend> {
-        let due = |at: Option<Moment>| at.is_none_or(|at| now.saturating_sub(at) >= self.profile.resend);
-        let (ask_peer, ask_quorum) = (due(self.sent), due(self.asked_quorum) && self.may_ask_quorum(now));
+        let due =
+            |at: Option<Moment>| at.is_none_or(|at| now.saturating_sub(at) >= self.profile.resend);
+        let (ask_peer, ask_quorum) = (
+            due(self.sent),
+            due(self.asked_quorum) && self.may_ask_quorum(now),
+        );
         let mut send = Vec::new();
         if ask_peer {
             self.sent = Some(now);
@@ -249,8 +310,16 @@ impl LeadRequest {
                 QuorumKind::Tiebreaker => send.push(AskSend::Ping),
                 QuorumKind::Witness => {
                     let Candidate { node, replica, .. } = &self.question.from;
-                    let lineage = replica.lineage().into_iter().chain(replica.tried.iter().copied()).collect();
-                    send.push(AskSend::Witness(witness::WitnessRequest::Claim { by: *node, lineage, next: self.question.next }));
+                    let lineage = replica
+                        .lineage()
+                        .into_iter()
+                        .chain(replica.tried.iter().copied())
+                        .collect();
+                    send.push(AskSend::Witness(witness::WitnessRequest::Claim {
+                        by: *node,
+                        lineage,
+                        next: self.question.next,
+                    }));
                 }
             }
         }
@@ -260,7 +329,8 @@ impl LeadRequest {
     /// A claim cannot be taken back, so one who does not serve asks the peer first; one who holds replies asks both.
     fn may_ask_quorum(&self, now: Moment) -> bool {
         let patient = now.saturating_sub(self.since) >= self.profile.patience;
-        self.right() != Right::Peer && (self.question.from.serving || patient && !self.peer_says_no(now))
+        self.right() != Right::Peer
+            && (self.question.from.serving || patient && !self.peer_says_no(now))
     }
 }
 
@@ -301,7 +371,9 @@ pub enum LeadRefusal {
 /// Decides. With every yes, also a repeated one, the caller calls [`crate::replica::Replica::yield_to`], stores it, stops acknowledging what the peer's
 /// session sends, and only then answers.
 pub fn consent(me: &Candidate, question: &PeerQuestion, resolves: bool) -> Answer {
-    let yes = || Answer::Yes { abandoned: me.replica.attempts() };
+    let yes = || Answer::Yes {
+        abandoned: me.replica.attempts(),
+    };
     let peer = &question.from;
     // Said before. That a generation is known proves nothing: it may be known as given up, or have been left since.
     if me.replica.yielded_to == Some(question.next) {

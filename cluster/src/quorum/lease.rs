@@ -124,7 +124,11 @@ impl FailoverLease {
 
     /// It is not the quorum that is waited for: the two have to agree with each other.
     pub fn waits_for_peer(&self) -> bool {
-        self.kind == QuorumKind::None || matches!(self.stage, Stage::Confirming { .. } | Stage::Arming | Stage::Disarming)
+        self.kind == QuorumKind::None
+            || matches!(
+                self.stage,
+                Stage::Confirming { .. } | Stage::Arming | Stage::Disarming
+            )
     }
 
     /// A [`Do::Record`] has failed, so the disk may say either: after a pause the secondary gives up, and all begins again.
@@ -151,15 +155,25 @@ impl FailoverLease {
     fn heard_witness(&mut self, now: Moment, reply: &witness::Reply, todo: &mut Vec<Do>) {
         self.heard = self.heard.max(now);
         match reply {
-            witness::Reply::Known { incarnation, record } => {
-                let stands = |record: &witness::Record| record.generation == self.generation && record.in_sync.len() == 2;
+            witness::Reply::Known {
+                incarnation,
+                record,
+            } => {
+                let stands = |record: &witness::Record| {
+                    record.generation == self.generation && record.in_sync.len() == 2
+                };
                 match self.stage {
                     // Asked before that.
                     Stage::Armed if now < self.registered => {}
                     // It lost its memory, or somebody wrote in it.
                     Stage::Armed if !record.as_ref().is_some_and(stands) => self.disarm(now, todo),
                     Stage::Armed => {}
-                    _ => self.quorum_answers(now, *incarnation, record.as_ref().map_or(0, |record| record.version), todo),
+                    _ => self.quorum_answers(
+                        now,
+                        *incarnation,
+                        record.as_ref().map_or(0, |record| record.version),
+                        todo,
+                    ),
                 }
             }
             witness::Reply::Granted { generation } if *generation == self.generation => {
@@ -178,16 +192,28 @@ impl FailoverLease {
     fn quorum_answers(&mut self, now: Moment, incarnation: Uuid, version: u64, todo: &mut Vec<Do>) {
         if self.stage == Stage::Survivor {
             self.number += 1;
-            self.stage = Stage::Confirming { incarnation, version };
+            self.stage = Stage::Confirming {
+                incarnation,
+                version,
+            };
             self.say(now, LeaseMessage::Give(self.number), todo);
         }
     }
 
     fn heard_word(&mut self, now: Moment, word: LeaseMessage, todo: &mut Vec<Do>) {
         match (word, self.stage.clone()) {
-            (LeaseMessage::Given(number), Stage::Confirming { incarnation, version }) if number == self.number => {
+            (
+                LeaseMessage::Given(number),
+                Stage::Confirming {
+                    incarnation,
+                    version,
+                },
+            ) if number == self.number => {
                 if self.kind == QuorumKind::Witness {
-                    self.stage = Stage::Registering { incarnation, version };
+                    self.stage = Stage::Registering {
+                        incarnation,
+                        version,
+                    };
                     self.asked = None;
                 } else {
                     self.give_to_quorum(now, todo);
@@ -197,7 +223,9 @@ impl FailoverLease {
                 todo.push(Do::Record(Right::Here));
                 self.stage = Stage::Survivor;
             }
-            (LeaseMessage::Taken(number), Stage::Arming) if number == self.number => self.stage = Stage::Armed,
+            (LeaseMessage::Taken(number), Stage::Arming) if number == self.number => {
+                self.stage = Stage::Armed
+            }
             _ => {}
         }
     }
@@ -223,8 +251,12 @@ impl FailoverLease {
     fn tick(&mut self, now: Moment, todo: &mut Vec<Do>) {
         let away = now.saturating_sub(self.heard) >= self.profile.witness_away;
         match self.stage {
-            Stage::Survivor if self.kind == QuorumKind::None => self.quorum_answers(now, Uuid::nil(), 0, todo),
-            Stage::Armed | Stage::Arming if away && self.kind != QuorumKind::None => self.disarm(now, todo),
+            Stage::Survivor if self.kind == QuorumKind::None => {
+                self.quorum_answers(now, Uuid::nil(), 0, todo)
+            }
+            Stage::Armed | Stage::Arming if away && self.kind != QuorumKind::None => {
+                self.disarm(now, todo)
+            }
             // Its daemon was started anew meanwhile: it does not know what it is to take.
             Stage::Arming if now.saturating_sub(self.registered) >= self.patience => {
                 self.patience *= 2;
@@ -233,9 +265,14 @@ impl FailoverLease {
             Stage::Registering { .. } if away => self.stage = Stage::Survivor,
             _ => {}
         }
-        if self.said.is_some_and(|at| now.saturating_sub(at) >= self.profile.resend) {
+        if self
+            .said
+            .is_some_and(|at| now.saturating_sub(at) >= self.profile.resend)
+        {
             match self.stage {
-                Stage::Confirming { .. } | Stage::Disarming => self.say(now, LeaseMessage::Give(self.number), todo),
+                Stage::Confirming { .. } | Stage::Disarming => {
+                    self.say(now, LeaseMessage::Give(self.number), todo)
+                }
                 Stage::Arming => self.say(now, LeaseMessage::Take(self.number), todo),
                 _ => {}
             }
@@ -245,17 +282,33 @@ impl FailoverLease {
 
     fn ask_quorum(&mut self, now: Moment, todo: &mut Vec<Do>) {
         let register = matches!(self.stage, Stage::Registering { .. });
-        let pause = if register { self.profile.resend } else { self.profile.witness_pulse };
+        let pause = if register {
+            self.profile.resend
+        } else {
+            self.profile.witness_pulse
+        };
         if self.asked.is_some_and(|at| now.saturating_sub(at) < pause) {
             return;
         }
         let request = match (self.kind, &self.stage) {
             (QuorumKind::None, _) => return,
             (QuorumKind::Tiebreaker, _) => Do::Ping,
-            (QuorumKind::Witness, &Stage::Registering { incarnation, version }) => {
+            (
+                QuorumKind::Witness,
+                &Stage::Registering {
+                    incarnation,
+                    version,
+                },
+            ) => {
                 let in_sync = vec![self.me.min(self.peer), self.me.max(self.peer)];
                 let (generation, primary) = (self.generation, self.me);
-                Do::Witness(witness::WitnessRequest::Register { incarnation, version, generation, primary, in_sync })
+                Do::Witness(witness::WitnessRequest::Register {
+                    incarnation,
+                    version,
+                    generation,
+                    primary,
+                    in_sync,
+                })
             }
             (QuorumKind::Witness, _) => Do::Witness(witness::WitnessRequest::Query),
         };
@@ -279,7 +332,9 @@ impl Follower {
                 Some((Right::Peer, LeaseMessage::Given(number)))
             }
             // Only of the latest giving: one that comes late would arm what has been disarmed since.
-            LeaseMessage::Take(number) if number == self.given => Some((Right::Quorum, LeaseMessage::Taken(number))),
+            LeaseMessage::Take(number) if number == self.given => {
+                Some((Right::Quorum, LeaseMessage::Taken(number)))
+            }
             _ => None,
         }
     }

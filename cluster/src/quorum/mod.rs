@@ -10,7 +10,10 @@ pub mod lease;
 mod tests;
 pub mod witness;
 
-pub use ask::{Answer, AskEvent, AskSend, Granter, LeadDecision, LeadRefusal, LeadRequest, PeerQuestion, consent, notice};
+pub use ask::{
+    Answer, AskEvent, AskSend, Granter, LeadDecision, LeadRefusal, LeadRequest, PeerQuestion,
+    consent, notice,
+};
 
 use serde::{Deserialize, Serialize};
 

@@ -114,12 +114,18 @@ pub struct Witness {
 impl Witness {
     /// With an empty memory: the first start, or after the disk was lost.
     pub fn blank(incarnation: Uuid) -> Witness {
-        Witness { incarnation, modules: BTreeMap::new() }
+        Witness {
+            incarnation,
+            modules: BTreeMap::new(),
+        }
     }
 
     /// What another one has stored of some modules.
     pub fn stored(incarnation: Uuid, modules: BTreeMap<Uuid, Record>) -> Witness {
-        Witness { incarnation, modules }
+        Witness {
+            incarnation,
+            modules,
+        }
     }
 
     /// Of this memory.
@@ -136,43 +142,107 @@ impl Witness {
     pub fn handle(&mut self, module: Uuid, request: &WitnessRequest) -> (Reply, bool) {
         let known = self.modules.get(&module);
         match request {
-            WitnessRequest::Query => (Reply::Known { incarnation: self.incarnation, record: known.cloned() }, false),
+            WitnessRequest::Query => (
+                Reply::Known {
+                    incarnation: self.incarnation,
+                    record: known.cloned(),
+                },
+                false,
+            ),
             WitnessRequest::QueryMany { sets } if sets.len() > SETS => (Reply::Malformed, false),
             WitnessRequest::QueryMany { sets } => {
-                let records = sets.iter().map(|set| self.modules.get(set).cloned()).collect();
-                (Reply::KnownMany { incarnation: self.incarnation, records }, false)
+                let records = sets
+                    .iter()
+                    .map(|set| self.modules.get(set).cloned())
+                    .collect();
+                (
+                    Reply::KnownMany {
+                        incarnation: self.incarnation,
+                        records,
+                    },
+                    false,
+                )
             }
             WitnessRequest::Claim { by, lineage, next } => match known {
                 _ if lineage.is_empty() || lineage.len() > LINEAGE => (Reply::Malformed, false),
                 None => (Reply::Blank, false),
-                Some(record) if record.generation == *next && record.primary == *by => (granted(*next), false),
-                Some(record) if may_claim(record, *by, lineage) => self.set(module, *next, *by, vec![*by]),
-                Some(record) => (Reply::Refused { record: record.clone() }, false),
+                Some(record) if record.generation == *next && record.primary == *by => {
+                    (granted(*next), false)
+                }
+                Some(record) if may_claim(record, *by, lineage) => {
+                    self.set(module, *next, *by, vec![*by])
+                }
+                Some(record) => (
+                    Reply::Refused {
+                        record: record.clone(),
+                    },
+                    false,
+                ),
             },
-            WitnessRequest::Register { incarnation, version, generation, primary, in_sync } => {
-                let stands = known
-                    .is_some_and(|record| record.generation == *generation && record.primary == *primary && record.in_sync == *in_sync);
+            WitnessRequest::Register {
+                incarnation,
+                version,
+                generation,
+                primary,
+                in_sync,
+            } => {
+                let stands = known.is_some_and(|record| {
+                    record.generation == *generation
+                        && record.primary == *primary
+                        && record.in_sync == *in_sync
+                });
                 match known {
-                    _ if in_sync.len() != 2 || !in_sync.contains(primary) => (Reply::Malformed, false),
+                    _ if in_sync.len() != 2 || !in_sync.contains(primary) => {
+                        (Reply::Malformed, false)
+                    }
                     _ if *incarnation != self.incarnation => (Reply::Blank, false),
                     Some(_) if stands => (granted(*generation), false),
-                    Some(record) if record.version != *version => (Reply::Refused { record: record.clone() }, false),
+                    Some(record) if record.version != *version => (
+                        Reply::Refused {
+                            record: record.clone(),
+                        },
+                        false,
+                    ),
                     None if *version != 0 || self.modules.len() >= MODULES => (Reply::Blank, false),
                     _ => self.set(module, *generation, *primary, in_sync.clone()),
                 }
             }
             WitnessRequest::Force { version, by, next } => match known {
-                Some(record) if record.generation == *next && record.primary == *by => (granted(*next), false),
-                Some(record) if record.version != *version => (Reply::Refused { record: record.clone() }, false),
+                Some(record) if record.generation == *next && record.primary == *by => {
+                    (granted(*next), false)
+                }
+                Some(record) if record.version != *version => (
+                    Reply::Refused {
+                        record: record.clone(),
+                    },
+                    false,
+                ),
                 None if *version != 0 || self.modules.len() >= MODULES => (Reply::Blank, false),
                 _ => self.set(module, *next, *by, vec![*by]),
             },
         }
     }
 
-    fn set(&mut self, module: Uuid, generation: Generation, primary: NodeId, in_sync: Vec<NodeId>) -> (Reply, bool) {
-        let version = self.modules.get(&module).map_or(1, |record| record.version + 1);
-        self.modules.insert(module, Record { generation, primary, in_sync, version });
+    fn set(
+        &mut self,
+        module: Uuid,
+        generation: Generation,
+        primary: NodeId,
+        in_sync: Vec<NodeId>,
+    ) -> (Reply, bool) {
+        let version = self
+            .modules
+            .get(&module)
+            .map_or(1, |record| record.version + 1);
+        self.modules.insert(
+            module,
+            Record {
+                generation,
+                primary,
+                in_sync,
+                version,
+            },
+        );
         (granted(generation), true)
     }
 }
@@ -184,7 +254,10 @@ fn granted(generation: Generation) -> Reply {
 /// A claim from the recorded generation wants membership of its in-sync set; one whose history contains the recorded
 /// generation has gone on since, by the peer's consent.
 fn may_claim(record: &Record, by: NodeId, lineage: &[Generation]) -> bool {
-    match lineage.iter().position(|&generation| generation == record.generation) {
+    match lineage
+        .iter()
+        .position(|&generation| generation == record.generation)
+    {
         Some(0) => record.in_sync.contains(&by),
         Some(_) => true,
         None => false,

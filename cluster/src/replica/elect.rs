@@ -50,7 +50,10 @@ fn usable(mine: &Replica, theirs: &Replica) -> bool {
         // What it gave way to never began: the peer still is where it was and remembers what it asked for. Refused by the
         // quorum, it does not know for what; the peer that is where it was never began that either.
         Data::Outdated => {
-            mine.current == theirs.current && mine.yielded_to.is_none_or(|next| theirs.intent == Some(next) || theirs.tried.contains(&next))
+            mine.current == theirs.current
+                && mine
+                    .yielded_to
+                    .is_none_or(|next| theirs.intent == Some(next) || theirs.tried.contains(&next))
         }
     }
 }
@@ -68,12 +71,14 @@ pub fn elect(me: &Candidate, peer: &Candidate, resolves: bool) -> Leader {
         Relation::Behind if peer.willing => Leader::Peer,
         Relation::Ahead | Relation::Behind => Leader::Nobody(NoLeader::Unwilling),
         Relation::Parted { .. } if !resolves => Leader::Nobody(NoLeader::Split),
-        Relation::Parted { led } => match (mine.data == Data::Uptodate, theirs.data == Data::Uptodate) {
-            (true, false) => Leader::Me,
-            (false, true) => Leader::Peer,
-            (false, false) => Leader::Nobody(NoLeader::Unusable),
-            (true, true) => by_role(led, leads_from(theirs, mine), me, peer),
-        },
+        Relation::Parted { led } => {
+            match (mine.data == Data::Uptodate, theirs.data == Data::Uptodate) {
+                (true, false) => Leader::Me,
+                (false, true) => Leader::Peer,
+                (false, false) => Leader::Nobody(NoLeader::Unusable),
+                (true, true) => by_role(led, leads_from(theirs, mine), me, peer),
+            }
+        }
         Relation::Same => same(me, peer),
     }
 }
@@ -109,7 +114,12 @@ fn same(me: &Candidate, peer: &Candidate) -> Leader {
                         Leader::Me
                     }
                 }
-                (true, true) => by_role(mine.role == Role::Primary, theirs.role == Role::Primary, me, peer),
+                (true, true) => by_role(
+                    mine.role == Role::Primary,
+                    theirs.role == Role::Primary,
+                    me,
+                    peer,
+                ),
             },
         },
     }
@@ -117,7 +127,10 @@ fn same(me: &Candidate, peer: &Candidate) -> Leader {
 
 /// `mine` has consented to what `theirs` is still about to begin.
 fn gave_way(mine: &Replica, theirs: &Replica) -> bool {
-    mine.data == Data::Outdated && theirs.data == Data::Uptodate && mine.yielded_to.is_some() && mine.yielded_to == theirs.intent
+    mine.data == Data::Outdated
+        && theirs.data == Data::Uptodate
+        && mine.yielded_to.is_some()
+        && mine.yielded_to == theirs.intent
 }
 
 fn by_role(mine: bool, theirs: bool, me: &Candidate, peer: &Candidate) -> Leader {
@@ -164,7 +177,11 @@ pub fn relation(mine: &Replica, theirs: &Replica) -> Relation {
         (true, false) => Relation::Behind,
         (false, true) => Relation::Ahead,
         // Each in the other's past contradicts itself: as unsafe as two own histories.
-        _ => match mine.history.iter().find(|step| past(theirs, step.generation)) {
+        _ => match mine
+            .history
+            .iter()
+            .find(|step| past(theirs, step.generation))
+        {
             Some(step) => Relation::Parted { led: step.led },
             None => Relation::Unrelated,
         },
@@ -172,5 +189,8 @@ pub fn relation(mine: &Replica, theirs: &Replica) -> Relation {
 }
 
 fn past(replica: &Replica, generation: Generation) -> bool {
-    replica.history.iter().any(|step| step.generation == generation)
+    replica
+        .history
+        .iter()
+        .any(|step| step.generation == generation)
 }

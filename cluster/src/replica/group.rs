@@ -9,10 +9,19 @@ use super::{Data, Generation, HISTORY, Past, Replica, Right, Role, TRIED};
 
 /// What the directories are together; the first decides where they cannot differ in order.
 pub fn together(directories: &[Replica]) -> Replica {
-    let Some(lead) = newest(directories) else { return directories.first().cloned().unwrap_or_default() };
-    let kept: Vec<&Replica> = directories.iter().filter(|one| !is_new(one, lead)).collect();
+    let Some(lead) = newest(directories) else {
+        return directories.first().cloned().unwrap_or_default();
+    };
+    let kept: Vec<&Replica> = directories
+        .iter()
+        .filter(|one| !is_new(one, lead))
+        .collect();
     let torn = kept.iter().any(|one| !keeps_pace(one, lead));
-    let data = kept.iter().map(|one| one.data).max_by_key(|data| badness(*data)).unwrap_or(lead.data);
+    let data = kept
+        .iter()
+        .map(|one| one.data)
+        .max_by_key(|data| badness(*data))
+        .unwrap_or(lead.data);
     Replica {
         current: lead.current,
         history: histories(lead, &kept),
@@ -22,17 +31,35 @@ pub fn together(directories: &[Replica]) -> Replica {
         clean: kept.iter().all(|one| one.clean),
         whole: kept.iter().all(|one| one.whole),
         rebooted: kept.iter().any(|one| one.rebooted),
-        intent: kept.iter().filter_map(|one| one.intent).find(|intent| lead.current != Some(*intent)),
+        intent: kept
+            .iter()
+            .filter_map(|one| one.intent)
+            .find(|intent| lead.current != Some(*intent)),
         tried: tried(&kept),
-        yielded_to: lead.yielded_to.or_else(|| kept.iter().find_map(|one| one.yielded_to)),
-        right: kept.iter().map(|one| one.right).min_by_key(|right| strength(*right)).unwrap_or(lead.right),
+        yielded_to: lead
+            .yielded_to
+            .or_else(|| kept.iter().find_map(|one| one.yielded_to)),
+        right: kept
+            .iter()
+            .map(|one| one.right)
+            .min_by_key(|right| strength(*right))
+            .unwrap_or(lead.right),
     }
 }
 
 /// The first that is in no other one's past.
 fn newest(directories: &[Replica]) -> Option<&Replica> {
-    let past = |generation: Generation| directories.iter().any(|other| other.history.iter().any(|past| past.generation == generation));
-    let latest = directories.iter().find(|one| one.current.is_some_and(|current| !past(current)));
+    let past = |generation: Generation| {
+        directories.iter().any(|other| {
+            other
+                .history
+                .iter()
+                .any(|past| past.generation == generation)
+        })
+    };
+    let latest = directories
+        .iter()
+        .find(|one| one.current.is_some_and(|current| !past(current)));
     latest.or_else(|| directories.iter().find(|one| one.current.is_some()))
 }
 
@@ -46,7 +73,13 @@ fn keeps_pace(one: &Replica, lead: &Replica) -> bool {
     if one.current == lead.current {
         return true;
     }
-    let Some(past) = lead.history.iter().find(|past| Some(past.generation) == one.current) else { return false };
+    let Some(past) = lead
+        .history
+        .iter()
+        .find(|past| Some(past.generation) == one.current)
+    else {
+        return false;
+    };
     let led_both = past.led && one.role == Role::Primary;
     let was_about_to = one.intent.is_some() && one.intent == lead.current;
     lead.role == Role::Primary && (led_both || was_about_to)
@@ -72,7 +105,11 @@ fn strength(right: Right) -> u8 {
 fn histories(lead: &Replica, all: &[&Replica]) -> Vec<Past> {
     let mut history = lead.history.clone();
     for past in all.iter().flat_map(|one| &one.history) {
-        if Some(past.generation) != lead.current && !history.iter().any(|known| known.generation == past.generation) {
+        if Some(past.generation) != lead.current
+            && !history
+                .iter()
+                .any(|known| known.generation == past.generation)
+        {
             history.push(*past);
         }
     }
@@ -121,7 +158,12 @@ mod tests {
     }
 
     fn party(node: u16, replica: Replica) -> Candidate {
-        Candidate { node: NodeId(node), replica, willing: true, serving: false }
+        Candidate {
+            node: NodeId(node),
+            replica,
+            willing: true,
+            serving: false,
+        }
     }
 
     fn related(mine: &[Replica], theirs: &[Replica]) -> Relation {
@@ -129,7 +171,11 @@ mod tests {
     }
 
     fn leader(mine: &[Replica], theirs: &[Replica]) -> Leader {
-        elect(&party(0, together(mine)), &party(1, together(theirs)), false)
+        elect(
+            &party(0, together(mine)),
+            &party(1, together(theirs)),
+            false,
+        )
     }
 
     #[test]
@@ -146,24 +192,39 @@ mod tests {
     #[test]
     fn equal_in_all_is_equal() {
         let lead = led(&[1, 2]);
-        assert_eq!(related(&[lead.clone(), lead.clone()], &[copy(&lead), copy(&lead)]), Relation::Same);
+        assert_eq!(
+            related(&[lead.clone(), lead.clone()], &[copy(&lead), copy(&lead)]),
+            Relation::Same
+        );
     }
 
     #[test]
     fn ahead_in_all_is_ahead() {
         let (old, new) = (led(&[1]), led(&[1, 2]));
-        assert_eq!(related(&[new.clone(), new], &[copy(&old), copy(&old)]), Relation::Ahead);
+        assert_eq!(
+            related(&[new.clone(), new], &[copy(&old), copy(&old)]),
+            Relation::Ahead
+        );
     }
 
     /// Interrupted between the directories while it went on alone: what it has is a whole copy, and ahead.
     #[test]
     fn ahead_in_one_and_equal_in_the_other_is_ahead() {
         let (old, new) = (led(&[1]), led(&[1, 2]));
-        let mine = [new, Replica { alone: false, ..old.clone() }];
+        let mine = [
+            new,
+            Replica {
+                alone: false,
+                ..old.clone()
+            },
+        ];
         let theirs = [copy(&old), copy(&old)];
         assert_eq!(together(&mine).data, Data::Uptodate);
         assert_eq!(related(&mine, &theirs), Relation::Ahead);
-        assert_eq!((leader(&mine, &theirs), leader(&theirs, &mine)), (Leader::Me, Leader::Peer));
+        assert_eq!(
+            (leader(&mine, &theirs), leader(&theirs, &mine)),
+            (Leader::Me, Leader::Peer)
+        );
         let reversed = [mine[1].clone(), mine[0].clone()];
         assert_eq!(together(&reversed).current, Some(g(2)));
         assert_eq!(leader(&reversed, &theirs), Leader::Me);
@@ -221,9 +282,15 @@ mod tests {
         other.intend(g(2));
         let mut first = other.clone();
         first.commit(g(2), &[]);
-        for directories in [[first.clone(), other.clone()], [other.clone(), first.clone()]] {
+        for directories in [
+            [first.clone(), other.clone()],
+            [other.clone(), first.clone()],
+        ] {
             let seen = together(&directories);
-            assert_eq!((seen.current, seen.data, seen.intent), (Some(g(2)), Data::Uptodate, None));
+            assert_eq!(
+                (seen.current, seen.data, seen.intent),
+                (Some(g(2)), Data::Uptodate, None)
+            );
         }
         // Without that proof it is torn.
         assert_eq!(together(&[first, copy(&lead)]).data, Data::Inconsistent);
@@ -232,9 +299,18 @@ mod tests {
     #[test]
     fn a_directory_that_was_added_goes_with_the_node_that_led() {
         let lead = led(&[1, 2]);
-        let (mine, theirs) = ([lead.clone(), Replica::default()], [copy(&lead), Replica::default()]);
-        assert_eq!((together(&mine).data, together(&theirs).data), (Data::Uptodate, Data::Inconsistent));
-        assert_eq!((leader(&mine, &theirs), leader(&theirs, &mine)), (Leader::Me, Leader::Peer));
+        let (mine, theirs) = (
+            [lead.clone(), Replica::default()],
+            [copy(&lead), Replica::default()],
+        );
+        assert_eq!(
+            (together(&mine).data, together(&theirs).data),
+            (Data::Uptodate, Data::Inconsistent)
+        );
+        assert_eq!(
+            (leader(&mine, &theirs), leader(&theirs, &mine)),
+            (Leader::Me, Leader::Peer)
+        );
     }
 
     #[test]
@@ -252,8 +328,15 @@ mod tests {
         let mut armed = copy(&lead);
         armed.right = Right::Quorum;
         assert_eq!(together(&[armed.clone(), copy(&lead)]).right, Right::Peer);
-        assert_eq!(together(&[armed.clone(), armed.clone()]).right, Right::Quorum);
-        let cut = Replica { whole: false, rebooted: true, ..armed.clone() };
+        assert_eq!(
+            together(&[armed.clone(), armed.clone()]).right,
+            Right::Quorum
+        );
+        let cut = Replica {
+            whole: false,
+            rebooted: true,
+            ..armed.clone()
+        };
         let seen = together(&[armed, cut]);
         assert!(!seen.whole && seen.rebooted);
     }

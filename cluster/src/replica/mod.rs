@@ -83,19 +83,29 @@ impl Default for Replica {
 impl Replica {
     /// The good side at the very first start: nobody else has data of this set.
     pub fn first(generation: Generation) -> Replica {
-        let mut replica = Replica { data: Data::Uptodate, ..Replica::default() };
+        let mut replica = Replica {
+            data: Data::Uptodate,
+            ..Replica::default()
+        };
         replica.commit(generation, &[]);
         replica
     }
 
     /// Whether `generation` is this data's, now or in the past.
     pub fn knows(&self, generation: Generation) -> bool {
-        self.current == Some(generation) || self.history.iter().any(|past| past.generation == generation)
+        self.current == Some(generation)
+            || self
+                .history
+                .iter()
+                .any(|past| past.generation == generation)
     }
 
     /// The current generation and those before it, newest first.
     pub fn lineage(&self) -> Vec<Generation> {
-        self.current.into_iter().chain(self.history.iter().map(|past| past.generation)).collect()
+        self.current
+            .into_iter()
+            .chain(self.history.iter().map(|past| past.generation))
+            .collect()
     }
 
     /// Every generation that this node ever asked for since the current one began and did not get.
@@ -140,8 +150,22 @@ impl Replica {
     pub fn commit(&mut self, next: Generation, superseded: &[Generation]) {
         let led = self.role == Role::Primary;
         let mut history: Vec<Past> = Vec::with_capacity(self.history.len() + 2);
-        let own = self.tried.iter().copied().chain(self.intent).filter(|&own| own != next);
-        history.extend(superseded.iter().copied().chain(own).map(|generation| Past { generation, led: false }));
+        let own = self
+            .tried
+            .iter()
+            .copied()
+            .chain(self.intent)
+            .filter(|&own| own != next);
+        history.extend(
+            superseded
+                .iter()
+                .copied()
+                .chain(own)
+                .map(|generation| Past {
+                    generation,
+                    led: false,
+                }),
+        );
         history.extend(self.current.map(|generation| Past { generation, led }));
         history.append(&mut self.history);
         history.truncate(HISTORY);
@@ -174,10 +198,16 @@ impl Replica {
     /// The secondary's half: it has everything of `sender`.
     pub fn adopt(&mut self, sender: &Replica) {
         let led = |generation: Generation| {
-            let own = self.history.iter().any(|past| past.generation == generation && past.led);
+            let own = self
+                .history
+                .iter()
+                .any(|past| past.generation == generation && past.led);
             own || self.current == Some(generation) && self.role == Role::Primary
         };
-        let past = |past: &Past| Past { generation: past.generation, led: led(past.generation) };
+        let past = |past: &Past| Past {
+            generation: past.generation,
+            led: led(past.generation),
+        };
         self.history = sender.history.iter().map(past).take(HISTORY).collect();
         self.current = sender.current;
         self.data = Data::Uptodate;
@@ -208,11 +238,18 @@ impl Replica {
     /// The replica of `identity` in boot `boot`. `durable`: what is acknowledged is on the disk (`ack = "disk"`).
     pub fn of(identity: &Identity, boot: &str, durable: bool) -> Replica {
         let current = Some(identity.current).filter(|generation| !generation.is_nil());
-        let past = |&generation: &Generation| Past { generation, led: identity.led.contains(&generation) };
+        let past = |&generation: &Generation| Past {
+            generation,
+            led: identity.led.contains(&generation),
+        };
         Replica {
             current,
             history: identity.history.iter().map(past).collect(),
-            data: if current.is_none() { Data::Inconsistent } else { identity.data },
+            data: if current.is_none() {
+                Data::Inconsistent
+            } else {
+                identity.data
+            },
             role: identity.role,
             alone: identity.alone,
             clean: !identity.in_sync_open && !identity.alone && identity.data == Data::Uptodate,

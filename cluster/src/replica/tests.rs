@@ -18,7 +18,12 @@ fn pair() -> (Replica, Replica) {
 }
 
 fn party(node: u16, replica: &Replica) -> Candidate {
-    Candidate { node: NodeId(node), replica: replica.clone(), willing: true, serving: false }
+    Candidate {
+        node: NodeId(node),
+        replica: replica.clone(),
+        willing: true,
+        serving: false,
+    }
 }
 
 #[track_caller]
@@ -30,7 +35,11 @@ fn leads(first: &Replica, second: &Replica, resolves: bool, expected: Leader) {
         Leader::Peer => Leader::Me,
         nobody => nobody,
     };
-    assert_eq!(elect(&two, &one, resolves), mirrored, "the other node comes to another answer");
+    assert_eq!(
+        elect(&two, &one, resolves),
+        mirrored,
+        "the other node comes to another answer"
+    );
 }
 
 #[test]
@@ -107,7 +116,10 @@ fn a_consent_to_what_never_began_is_void_when_both_meet() {
 #[test]
 fn two_who_gave_way_to_each_other_do_not_wait_for_ever() {
     let (mut primary, mut secondary) = pair();
-    let (one, two) = (primary.intend(generation(2)), secondary.intend(generation(3)));
+    let (one, two) = (
+        primary.intend(generation(2)),
+        secondary.intend(generation(3)),
+    );
     primary.yield_to(two);
     secondary.yield_to(one);
     leads(&primary, &secondary, false, Leader::Me);
@@ -129,15 +141,28 @@ fn half_a_copy_never_leads() {
     leads(&primary, &secondary, false, Leader::Me);
     let mut stopped = party(1, &primary);
     stopped.willing = false;
-    assert_eq!(elect(&party(2, &secondary), &stopped, false), Leader::Nobody(NoLeader::Unwilling));
+    assert_eq!(
+        elect(&party(2, &secondary), &stopped, false),
+        Leader::Nobody(NoLeader::Unwilling)
+    );
 }
 
 #[test]
 fn nothing_anywhere_waits_for_the_operator() {
-    leads(&Replica::default(), &Replica::default(), true, Leader::Nobody(NoLeader::First));
+    leads(
+        &Replica::default(),
+        &Replica::default(),
+        true,
+        Leader::Nobody(NoLeader::First),
+    );
     let (primary, _) = pair();
     leads(&primary, &Replica::default(), true, Leader::Me);
-    leads(&primary, &Replica::first(generation(9)), true, Leader::Nobody(NoLeader::Unrelated));
+    leads(
+        &primary,
+        &Replica::first(generation(9)),
+        true,
+        Leader::Nobody(NoLeader::Unrelated),
+    );
 }
 
 #[test]
@@ -168,7 +193,12 @@ fn who_was_given_way_to_goes_first() {
     secondary.adopt(&primary);
     let next = secondary.intend(Uuid::from_u128(2));
     primary.yield_to(next);
-    let party = |node, replica: &Replica| Candidate { node: NodeId(node), replica: replica.clone(), willing: true, serving: false };
+    let party = |node, replica: &Replica| Candidate {
+        node: NodeId(node),
+        replica: replica.clone(),
+        willing: true,
+        serving: false,
+    };
     let (one, two) = (party(0, &primary), party(1, &secondary));
     assert_eq!(elect(&one, &two, true), Leader::Peer);
     assert_eq!(elect(&two, &one, true), Leader::Me);
@@ -205,7 +235,13 @@ fn both_planes_take_the_same_steps() {
     secondary.adopt(&primary);
     secondary.now_in_sync(BOOT.into());
     two.adopt(&one);
-    assert_eq!(seen(&secondary), Replica { clean: false, ..two.clone() });
+    assert_eq!(
+        seen(&secondary),
+        Replica {
+            clean: false,
+            ..two.clone()
+        }
+    );
     primary.now_in_sync(BOOT.into());
     assert_eq!(seen(&primary), one);
 
@@ -232,19 +268,32 @@ fn both_planes_take_the_same_steps() {
     primary.now_in_sync(BOOT.into());
     one.adopt(&two);
     assert_eq!(seen(&primary), one);
-    assert!(one.history.iter().any(|past| past.generation == first && past.led));
+    assert!(
+        one.history
+            .iter()
+            .any(|past| past.generation == first && past.led)
+    );
 }
 
 #[test]
 fn a_power_cut_in_sync_is_remembered() {
     let mut identity = Identity::create("p");
-    assert!(Replica::of(&identity, "other", false).whole, "alone, nobody has more");
+    assert!(
+        Replica::of(&identity, "other", false).whole,
+        "alone, nobody has more"
+    );
     identity.close_in(BOOT.into());
     identity.now_in_sync(BOOT.into());
     assert!(seen(&identity).whole);
     assert!(!Replica::of(&identity, "other", false).whole);
-    assert!(Replica::of(&identity, "other", true).whole, "acknowledged is on the disk");
+    assert!(
+        Replica::of(&identity, "other", true).whole,
+        "acknowledged is on the disk"
+    );
     identity.in_sync_open = false;
-    assert!(Replica::of(&identity, "other", false).whole, "left in order");
+    assert!(
+        Replica::of(&identity, "other", false).whole,
+        "left in order"
+    );
     assert!(Replica::of(&identity, "other", false).clean);
 }

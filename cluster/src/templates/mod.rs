@@ -104,7 +104,9 @@ pub enum Error {
         missing: String,
     },
     /// A value that its kind does not accept.
-    #[error("{key} = '{value}' is not {expected}: {key} is the {meaning}, for example {key}={example}")]
+    #[error(
+        "{key} = '{value}' is not {expected}: {key} is the {meaning}, for example {key}={example}"
+    )]
     BadValue {
         key: String,
         /// What was set.
@@ -142,7 +144,8 @@ const SCHEMA: u32 = 1;
 
 /// All templates, in the order in which they are shown.
 pub fn templates() -> &'static [Template] {
-    static TEMPLATES: LazyLock<Vec<Template>> = LazyLock::new(|| SOURCES.iter().map(read).collect());
+    static TEMPLATES: LazyLock<Vec<Template>> =
+        LazyLock::new(|| SOURCES.iter().map(read).collect());
     &TEMPLATES
 }
 
@@ -151,10 +154,16 @@ pub fn templates() -> &'static [Template] {
 /// # Errors
 /// `NoTemplate`, with the names there are.
 pub fn find(name: &str) -> Result<&'static Template, Error> {
-    templates().iter().find(|template| template.name == name).ok_or_else(|| {
-        let known: Vec<_> = templates().iter().map(|template| template.name).collect();
-        Error::NoTemplate { name: name.to_owned(), known: known.join(", ") }
-    })
+    templates()
+        .iter()
+        .find(|template| template.name == name)
+        .ok_or_else(|| {
+            let known: Vec<_> = templates().iter().map(|template| template.name).collect();
+            Error::NoTemplate {
+                name: name.to_owned(),
+                known: known.join(", "),
+            }
+        })
 }
 
 /// The files of a new module: `module.toml` with the values in place, README.md, scripts.
@@ -164,11 +173,27 @@ pub fn find(name: &str) -> Result<&'static Template, Error> {
 pub fn render(template: &Template, values: &Values) -> Result<Vec<Rendered>, Error> {
     check(template, values)?;
     let module = fill(template.module, &template.keys, values);
-    let mut files = vec![Rendered { path: "module.toml".to_owned(), bytes: module.into_bytes(), executable: false }];
-    let file = |path: String, text: &str| Rendered { executable: is_executable(&path), path, bytes: text.as_bytes().to_vec() };
-    files.extend(template.files.iter().map(|&(name, text)| file(name.to_owned(), text)));
+    let mut files = vec![Rendered {
+        path: "module.toml".to_owned(),
+        bytes: module.into_bytes(),
+        executable: false,
+    }];
+    let file = |path: String, text: &str| Rendered {
+        executable: is_executable(&path),
+        path,
+        bytes: text.as_bytes().to_vec(),
+    };
+    files.extend(
+        template
+            .files
+            .iter()
+            .map(|&(name, text)| file(name.to_owned(), text)),
+    );
     for part in &template.parts {
-        let unshared = part.files.iter().filter(|file| !template.files.contains(file));
+        let unshared = part
+            .files
+            .iter()
+            .filter(|file| !template.files.contains(file));
         files.extend(unshared.map(|(name, text)| file(format!("{}-{name}", part.name), text)));
     }
     Ok(files)
@@ -183,7 +208,11 @@ fn check(template: &Template, values: &Values) -> Result<(), Error> {
     for (key, value) in values {
         let Some(known) = template.keys.iter().find(|k| k.name == *key) else {
             let known: Vec<_> = template.keys.iter().map(|k| k.name.as_str()).collect();
-            return Err(Error::UnknownKey { template: template.name, key: key.clone(), known: known.join(", ") });
+            return Err(Error::UnknownKey {
+                template: template.name,
+                key: key.clone(),
+                known: known.join(", "),
+            });
         };
         // A default may be empty where no other value may.
         if known.default.as_ref() != Some(value) && !known.kind.accepts(value) {
@@ -196,25 +225,57 @@ fn check(template: &Template, values: &Values) -> Result<(), Error> {
             });
         }
     }
-    let missing: Vec<_> = template.keys.iter().filter(|key| key.required && !values.contains_key(&key.name)).collect();
+    let missing: Vec<_> = template
+        .keys
+        .iter()
+        .filter(|key| key.required && !values.contains_key(&key.name))
+        .collect();
     if missing.is_empty() {
         return Ok(());
     }
-    let say = |key: &&Key| format!("'{}', the {} (--set {}={})", key.name, key.meaning, key.name, quoted(&key.example));
-    Err(Error::MissingKeys { template: template.name, missing: missing.iter().map(say).collect::<Vec<_>>().join("; ") })
+    let say = |key: &&Key| {
+        format!(
+            "'{}', the {} (--set {}={})",
+            key.name,
+            key.meaning,
+            key.name,
+            quoted(&key.example)
+        )
+    };
+    Err(Error::MissingKeys {
+        template: template.name,
+        missing: missing.iter().map(say).collect::<Vec<_>>().join("; "),
+    })
 }
 
 /// As a shell takes it.
 fn quoted(word: &str) -> String {
-    if word.contains([' ', '*', '$', '"', '(']) { format!("'{word}'") } else { word.to_owned() }
+    if word.contains([' ', '*', '$', '"', '(']) {
+        format!("'{word}'")
+    } else {
+        word.to_owned()
+    }
 }
 
 fn read(source: &TemplateFolder) -> Template {
-    let description: Description = toml::from_str(source.description).expect("a test reads every template.toml that is compiled in");
+    let description: Description = toml::from_str(source.description)
+        .expect("a test reads every template.toml that is compiled in");
     debug_assert_eq!(description.schema, SCHEMA);
-    debug_assert_eq!(description.files.len() + description.shared.len() + 1, source.files.len());
-    let parts: Vec<_> = description.parts.iter().filter_map(|name| SOURCES.iter().find(|part| part.name == name)).map(read).collect();
-    let mut keys: Vec<_> = parts.iter().flat_map(|part| part.keys.clone()).chain(description.keys).collect();
+    debug_assert_eq!(
+        description.files.len() + description.shared.len() + 1,
+        source.files.len()
+    );
+    let parts: Vec<_> = description
+        .parts
+        .iter()
+        .filter_map(|name| SOURCES.iter().find(|part| part.name == name))
+        .map(read)
+        .collect();
+    let mut keys: Vec<_> = parts
+        .iter()
+        .flat_map(|part| part.keys.clone())
+        .chain(description.keys)
+        .collect();
     let mut names = BTreeSet::new();
     keys.retain(|key| names.insert(key.name.clone()));
     Template {
@@ -332,13 +393,19 @@ impl ValueKind {
         match self {
             ValueKind::Name => is_name(value),
             ValueKind::Names => list(value).all(is_name) && !value.is_empty(),
-            ValueKind::Patterns => list(value).all(|pattern| pattern.starts_with('/') && pattern.len() > 1),
+            ValueKind::Patterns => {
+                list(value).all(|pattern| pattern.starts_with('/') && pattern.len() > 1)
+            }
             ValueKind::Address => is_address(value),
             ValueKind::Directory | ValueKind::File => is_path(value),
             ValueKind::Port => value.parse::<u16>().is_ok_and(|port| port > 0),
             ValueKind::Number => value.parse::<u32>().is_ok_and(|number| number > 0),
-            ValueKind::Duration => humantime::parse_duration(value).is_ok_and(|time| !time.is_zero()),
-            ValueKind::Url => ["http://", "https://"].iter().any(|scheme| value.len() > scheme.len() && value.starts_with(scheme)),
+            ValueKind::Duration => {
+                humantime::parse_duration(value).is_ok_and(|time| !time.is_zero())
+            }
+            ValueKind::Url => ["http://", "https://"]
+                .iter()
+                .any(|scheme| value.len() > scheme.len() && value.starts_with(scheme)),
             ValueKind::YesNo => matches!(value, "yes" | "no"),
             ValueKind::Affinity => matches!(value, "client-ip" | "client-port"),
             ValueKind::Text => true,
@@ -367,16 +434,20 @@ impl ValueKind {
     /// As it is written between the quotes, or the brackets, of a TOML file.
     fn written(self, value: &str) -> String {
         match self {
-            ValueKind::Names | ValueKind::Patterns => {
-                list(value).map(|item| format!("\"{}\"", escaped(item))).collect::<Vec<_>>().join(", ")
-            }
+            ValueKind::Names | ValueKind::Patterns => list(value)
+                .map(|item| format!("\"{}\"", escaped(item)))
+                .collect::<Vec<_>>()
+                .join(", "),
             _ => escaped(value),
         }
     }
 }
 
 fn list(value: &str) -> impl Iterator<Item = &str> {
-    value.split(',').map(str::trim).filter(move |_| !value.is_empty())
+    value
+        .split(',')
+        .map(str::trim)
+        .filter(move |_| !value.is_empty())
 }
 
 fn escaped(value: &str) -> String {
@@ -384,20 +455,33 @@ fn escaped(value: &str) -> String {
 }
 
 fn is_name(value: &str) -> bool {
-    let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '@' | ':' | '/');
+    let fits =
+        |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '@' | ':' | '/');
     !value.is_empty() && value.chars().all(fits) && !value.starts_with('-')
 }
 
 fn is_address(value: &str) -> bool {
-    let Some((address, prefix)) = value.split_once('/') else { return false };
-    let Ok(address) = address.parse::<IpAddr>() else { return false };
+    let Some((address, prefix)) = value.split_once('/') else {
+        return false;
+    };
+    let Ok(address) = address.parse::<IpAddr>() else {
+        return false;
+    };
     let longest = if address.is_ipv4() { 32 } else { 128 };
-    !address.is_unspecified() && !address.is_multicast() && prefix.parse::<u8>().is_ok_and(|length| (1..=longest).contains(&length))
+    !address.is_unspecified()
+        && !address.is_multicast()
+        && prefix
+            .parse::<u8>()
+            .is_ok_and(|length| (1..=longest).contains(&length))
 }
 
 fn is_path(value: &str) -> bool {
-    let Some(relative) = value.strip_prefix('/') else { return false };
-    relative.split('/').all(|part| !matches!(part, "" | "." | ".."))
+    let Some(relative) = value.strip_prefix('/') else {
+        return false;
+    };
+    relative
+        .split('/')
+        .all(|part| !matches!(part, "" | "." | ".."))
 }
 
 /// `text` with all places filled. Values have been checked; required ones are there.
@@ -405,7 +489,10 @@ fn fill(text: &str, keys: &[Key], values: &Values) -> String {
     let mut filled = String::with_capacity(text.len());
     for line in text.lines() {
         let (conditions, rest) = conditions(line);
-        if conditions.iter().any(|name| value(keys, values, name).is_none()) {
+        if conditions
+            .iter()
+            .any(|name| value(keys, values, name).is_none())
+        {
             filled.push_str("# ");
         }
         filled.push_str(&fill_line(rest, keys, values));
@@ -417,7 +504,10 @@ fn fill(text: &str, keys: &[Key], values: &Values) -> String {
 /// The keys a line depends on, and the line without them.
 fn conditions(mut line: &str) -> (Vec<&str>, &str) {
     let mut names = Vec::new();
-    while let Some((name, rest)) = line.strip_prefix("{{?").and_then(|rest| rest.split_once("}}")) {
+    while let Some((name, rest)) = line
+        .strip_prefix("{{?")
+        .and_then(|rest| rest.split_once("}}"))
+    {
         names.push(name);
         line = rest;
     }
@@ -427,7 +517,9 @@ fn conditions(mut line: &str) -> (Vec<&str>, &str) {
 fn fill_line(mut line: &str, keys: &[Key], values: &Values) -> String {
     let mut filled = String::with_capacity(line.len());
     while let Some((before, rest)) = line.split_once("{{") {
-        let Some((place, after)) = rest.split_once("}}") else { break };
+        let Some((place, after)) = rest.split_once("}}") else {
+            break;
+        };
         filled.push_str(before);
         filled.push_str(&fill_place(place, keys, values));
         line = after;
@@ -437,9 +529,15 @@ fn fill_line(mut line: &str, keys: &[Key], values: &Values) -> String {
 }
 
 fn fill_place(place: &str, keys: &[Key], values: &Values) -> String {
-    let (name, default) = place.split_once('|').map_or((place, None), |(name, default)| (name, Some(default)));
-    let Some(key) = key_named(keys, name) else { return String::new() };
-    let value = value(keys, values, name).or(default).unwrap_or(&key.example);
+    let (name, default) = place
+        .split_once('|')
+        .map_or((place, None), |(name, default)| (name, Some(default)));
+    let Some(key) = key_named(keys, name) else {
+        return String::new();
+    };
+    let value = value(keys, values, name)
+        .or(default)
+        .unwrap_or(&key.example);
     key.kind.written(value)
 }
 
@@ -448,6 +546,8 @@ fn key_named<'a>(keys: &'a [Key], name: &str) -> Option<&'a Key> {
 }
 
 fn value<'a>(keys: &'a [Key], values: &'a Values, name: &str) -> Option<&'a str> {
-    let set = values.get(name).or_else(|| key_named(keys, name).and_then(|key| key.default.as_ref()));
+    let set = values
+        .get(name)
+        .or_else(|| key_named(keys, name).and_then(|key| key.default.as_ref()));
     set.map(String::as_str)
 }

@@ -65,7 +65,14 @@ pub struct Telling {
 impl Default for Telling {
     /// Nobody needs to be told that all is well.
     fn default() -> Telling {
-        Telling { told: Seen { level: Level::Ok, place: String::new() }, next: None, differs: None }
+        Telling {
+            told: Seen {
+                level: Level::Ok,
+                place: String::new(),
+            },
+            next: None,
+            differs: None,
+        }
     }
 }
 
@@ -80,8 +87,15 @@ impl Telling {
         if expected {
             self.told.level = Level::Ok;
         }
-        let place = if place.is_empty() { &self.told.place } else { place };
-        let seen = Seen { level: verdict.level, place: place.to_owned() };
+        let place = if place.is_empty() {
+            &self.told.place
+        } else {
+            place
+        };
+        let seen = Seen {
+            level: verdict.level,
+            place: place.to_owned(),
+        };
         if expected || seen == self.told {
             (self.next, self.differs) = (None, None);
             return None;
@@ -100,7 +114,11 @@ impl Telling {
             Level::Warning => Incident::Unprotected,
             Level::Ok => Incident::Solved,
         };
-        *self = Telling { told: seen, next: None, differs: None };
+        *self = Telling {
+            told: seen,
+            next: None,
+            differs: None,
+        };
         Some(news)
     }
 }
@@ -111,9 +129,16 @@ mod tests {
 
     /// One look a second; what is told, and when.
     fn told(story: &[(u64, Level, &str, &str)]) -> Vec<(u64, &'static str)> {
-        let (mut telling, begin, mut second, mut told) = (Telling::default(), Instant::now(), 0, Vec::new());
+        let (mut telling, begin, mut second, mut told) =
+            (Telling::default(), Instant::now(), 0, Vec::new());
         for (seconds, level, code, place) in story {
-            let verdict = Verdict { level: *level, code: (*code).into(), what: String::new(), lost: String::new(), todo: String::new() };
+            let verdict = Verdict {
+                level: *level,
+                code: (*code).into(),
+                what: String::new(),
+                lost: String::new(),
+                todo: String::new(),
+            };
             for _ in 0..*seconds {
                 let news = telling.see(&verdict, place, begin + Duration::from_secs(second));
                 told.extend(news.map(|news| (second, news.word())));
@@ -139,21 +164,52 @@ mod tests {
 
     #[test]
     fn a_swap_is_one_and_a_restart_in_place_none() {
-        let swap = [(60, Ok, "in_sync", "a"), (1, Critical, "moving", ""), (2, Warning, "catching_up", "b"), (60, Ok, "in_sync", "b")];
+        let swap = [
+            (60, Ok, "in_sync", "a"),
+            (1, Critical, "moving", ""),
+            (2, Warning, "catching_up", "b"),
+            (60, Ok, "in_sync", "b"),
+        ];
         assert_eq!(told(&swap), [(73, "moved")]);
-        assert_eq!(told(&[(60, Ok, "in_sync", "a"), (8, Critical, "moving", ""), (60, Ok, "in_sync", "a")]), []);
+        assert_eq!(
+            told(&[
+                (60, Ok, "in_sync", "a"),
+                (8, Critical, "moving", ""),
+                (60, Ok, "in_sync", "a")
+            ]),
+            []
+        );
     }
 
     #[test]
     fn down_and_up_again_where_it_was() {
-        let story = [(20, Ok, "in_sync", "a"), (99, Critical, "gave_up", ""), (50, Warning, "catching_up", "a"), (50, Ok, "in_sync", "a")];
-        assert_eq!(told(&story), [(30, "down"), (129, "unprotected"), (179, "solved")]);
+        let story = [
+            (20, Ok, "in_sync", "a"),
+            (99, Critical, "gave_up", ""),
+            (50, Warning, "catching_up", "a"),
+            (50, Ok, "in_sync", "a"),
+        ];
+        assert_eq!(
+            told(&story),
+            [(30, "down"), (129, "unprotected"), (179, "solved")]
+        );
     }
 
     #[test]
     fn an_order_is_no_news_and_what_never_rests_is() {
-        assert_eq!(told(&[(20, Critical, "first_start", ""), (50, Ok, "in_sync", "a"), (99, Warning, "stopped", "")]), []);
-        let mut flaps = [(5, Warning, "peer_silent", "a"), (5, Critical, "moving", "")].repeat(10);
+        assert_eq!(
+            told(&[
+                (20, Critical, "first_start", ""),
+                (50, Ok, "in_sync", "a"),
+                (99, Warning, "stopped", "")
+            ]),
+            []
+        );
+        let mut flaps = [
+            (5, Warning, "peer_silent", "a"),
+            (5, Critical, "moving", ""),
+        ]
+        .repeat(10);
         flaps.insert(0, (20, Ok, "in_sync", "a"));
         assert_eq!(told(&flaps)[0], (80, "unprotected"));
     }

@@ -26,7 +26,11 @@ fn witness() -> QuorumStatus {
 }
 
 fn judged(module: &Value) -> Verdict {
-    judge(&serde_json::from_value(module.clone()).unwrap(), &witness(), now())
+    judge(
+        &serde_json::from_value(module.clone()).unwrap(),
+        &witness(),
+        now(),
+    )
 }
 
 /// Of a module whose node at `at` is changed like that.
@@ -46,17 +50,30 @@ fn all_sentences() {
     let trouble = json!({ "trouble": { "of": "application", "why": "the start script exited with status 1" },
                           "said": "FATAL:  could not open file \"pg_wal\": Permission denied", "reason": "looks for the other node" });
     let module = with(with(module, 0, &trouble), 1, &trouble);
-    let mut module = with(module, 1, &json!({ "silent_since": "2026-11-23T17:43:50Z" }));
+    let mut module = with(
+        module,
+        1,
+        &json!({ "silent_since": "2026-11-23T17:43:50Z" }),
+    );
     module["nodes"][0]["service"]["away_seconds"] = json!(10.2);
     let module: ModuleStatus = serde_json::from_value(module).unwrap();
     let quorum = witness();
     let mut text = String::new();
     for &case in words::ALL {
-        let verdict =
-            Filler { module: &module, quorum: &quorum, node: module.on("node1"), peer: module.on("node2"), now: now() }.fill(case);
+        let verdict = Filler {
+            module: &module,
+            quorum: &quorum,
+            node: module.on("node1"),
+            peer: module.on("node2"),
+            now: now(),
+        }
+        .fill(case);
         assert!(!verdict.to_string().contains(['{', '}']), "{verdict}");
         text += &format!("{} {}\n", verdict.level.word(), verdict.code);
-        for line in [&verdict.what, &verdict.lost, &verdict.todo].into_iter().filter(|line| !line.is_empty()) {
+        for line in [&verdict.what, &verdict.lost, &verdict.todo]
+            .into_iter()
+            .filter(|line| !line.is_empty())
+        {
             text += &format!("  {line}\n");
         }
         text += "\n";
@@ -68,7 +85,11 @@ fn all_sentences() {
 
 #[test]
 fn the_other_server_is_dead() {
-    let mut module = with(healthy(), 1, &json!({ "reachable": false, "silent_since": "2026-11-23T17:43:50Z", "readiness": "not_ready" }));
+    let mut module = with(
+        healthy(),
+        1,
+        &json!({ "reachable": false, "silent_since": "2026-11-23T17:43:50Z", "readiness": "not_ready" }),
+    );
     module["nodes"][0]["session"] = json!(false);
     module["nodes"][0]["state"] = json!("ALONE");
     module["nodes"][0]["service"]["away_seconds"] = json!(10.2);
@@ -87,35 +108,77 @@ fn the_other_server_is_dead() {
 fn what_gave_way_is_not_called_safe() {
     let mut module = healthy();
     module["kept"] = json!([{ "node": "node2", "time": "2026-11-23T17:43:59Z" }]);
-    assert_eq!(judged(&module).lost, "Nothing that was acknowledged is lost.", "of an earlier time");
+    assert_eq!(
+        judged(&module).lost,
+        "Nothing that was acknowledged is lost.",
+        "of an earlier time"
+    );
     module["kept"][0]["time"] = json!("2026-11-23T17:44:01Z");
-    assert!(judged(&module).lost.ends_with("They are kept: `understudy kept pg` says where, and how to use them."), "{}", judged(&module));
+    assert!(
+        judged(&module)
+            .lost
+            .ends_with("They are kept: `understudy kept pg` says where, and how to use them."),
+        "{}",
+        judged(&module)
+    );
 }
 
 /// Node 1 out for maintenance, the application fails too often on node 2: it was "stopped by the operator", and a warning.
 #[test]
 fn a_module_that_gave_up_is_down() {
-    let stopped = with(healthy(), 0, &json!({ "state": "STOP", "readiness": "not_ready", "reason_code": "stopped", "service": null }));
+    let stopped = with(
+        healthy(),
+        0,
+        &json!({ "state": "STOP", "readiness": "not_ready", "reason_code": "stopped", "service": null }),
+    );
     let trouble = json!({ "of": "application", "why": "the start script exited with status 1" });
-    let change =
-        json!({ "state": "STOP", "readiness": "not_ready", "reason_code": "gave_up", "trouble": trouble, "said": "FATAL: no space" });
+    let change = json!({ "state": "STOP", "readiness": "not_ready", "reason_code": "gave_up", "trouble": trouble, "said": "FATAL: no space" });
     let verdict = judged(&with(stopped.clone(), 1, &change));
-    assert_eq!((verdict.level, verdict.code.as_str()), (Level::Critical, "gave_up"));
-    assert!(verdict.what.contains("exited with status 1. Its last words: \"FATAL: no space\""), "{verdict}");
-    assert!(verdict.todo.contains("`understudy reset pg` and `understudy start pg --node node2`"), "{verdict}");
-    let both = with(stopped, 1, &json!({ "state": "STOP", "readiness": "not_ready", "reason_code": "stopped" }));
-    assert_eq!((judged(&both).level, judged(&both).code.as_str()), (Level::Warning, "stopped"));
+    assert_eq!(
+        (verdict.level, verdict.code.as_str()),
+        (Level::Critical, "gave_up")
+    );
+    assert!(
+        verdict
+            .what
+            .contains("exited with status 1. Its last words: \"FATAL: no space\""),
+        "{verdict}"
+    );
+    assert!(
+        verdict
+            .todo
+            .contains("`understudy reset pg` and `understudy start pg --node node2`"),
+        "{verdict}"
+    );
+    let both = with(
+        stopped,
+        1,
+        &json!({ "state": "STOP", "readiness": "not_ready", "reason_code": "stopped" }),
+    );
+    assert_eq!(
+        (judged(&both).level, judged(&both).code.as_str()),
+        (Level::Warning, "stopped")
+    );
 }
 
 /// It was shown as ready, beneath a line that said it was not.
 #[test]
 fn a_secondary_on_which_it_failed_says_so() {
     let trouble = json!({ "of": "application", "why": "exit 1" });
-    let mut module = with(healthy(), 1, &json!({ "readiness": "not_ready", "reason_code": "exhausted", "trouble": trouble }));
+    let mut module = with(
+        healthy(),
+        1,
+        &json!({ "readiness": "not_ready", "reason_code": "exhausted", "trouble": trouble }),
+    );
     module["can_fail_over"] = json!({ "now": false, "reason_code": "secondary_not_ready" });
     let verdict = judged(&module);
     assert_eq!(verdict.code, "failed_there");
-    assert!(verdict.todo.contains("on node2, then `understudy reset pg`"), "{verdict}");
+    assert!(
+        verdict
+            .todo
+            .contains("on node2, then `understudy reset pg`"),
+        "{verdict}"
+    );
 }
 
 /// The engine of a node whose daemon is gone is still connected: it was "serves nowhere", and critical.
@@ -123,8 +186,16 @@ fn a_secondary_on_which_it_failed_says_so() {
 fn an_engine_without_its_daemon_is_evidence() {
     let gone = json!({ "reachable": false, "readiness": "not_ready" });
     let leader = judged(&with(healthy(), 0, &gone));
-    assert_eq!((leader.level, leader.code.as_str()), (Level::Warning, "daemon_gone"));
-    assert!(leader.what.starts_with("pg serves on node1, but nobody looks after it"), "{leader}");
+    assert_eq!(
+        (leader.level, leader.code.as_str()),
+        (Level::Warning, "daemon_gone")
+    );
+    assert!(
+        leader
+            .what
+            .starts_with("pg serves on node1, but nobody looks after it"),
+        "{leader}"
+    );
     assert_eq!(judged(&with(healthy(), 1, &gone)).code, "peer_daemon_gone");
 }
 
@@ -132,15 +203,35 @@ fn an_engine_without_its_daemon_is_evidence() {
 fn each_hindrance_has_its_words() {
     let code = |module: &Value| judged(module).code;
     assert_eq!(code(&healthy()), "in_sync");
-    for hindrance in ["other_configuration", "quorum_away", "cannot_ask", "failover_off", "may_lag"] {
+    for hindrance in [
+        "other_configuration",
+        "quorum_away",
+        "cannot_ask",
+        "failover_off",
+        "may_lag",
+    ] {
         let mut module = healthy();
         module["can_fail_over"] = json!({ "now": false, "reason_code": hindrance });
-        assert_eq!(code(&module), if hindrance == "may_lag" { "ahead" } else { hindrance });
+        assert_eq!(
+            code(&module),
+            if hindrance == "may_lag" {
+                "ahead"
+            } else {
+                hindrance
+            }
+        );
     }
     let waits = |reason: &str, silent: bool| {
-        let lost =
-            with(healthy(), 0, &json!({ "reachable": !silent, "state": "STOP", "reason_code": "stopped", "readiness": "not_ready" }));
-        with(lost, 1, &json!({ "state": "WAIT", "readiness": "not_ready", "reason_code": reason, "session": false }))
+        let lost = with(
+            healthy(),
+            0,
+            &json!({ "reachable": !silent, "state": "STOP", "reason_code": "stopped", "readiness": "not_ready" }),
+        );
+        with(
+            lost,
+            1,
+            &json!({ "state": "WAIT", "readiness": "not_ready", "reason_code": reason, "session": false }),
+        )
     };
     let known = [
         ("outdated", true, "outdated"),
@@ -156,7 +247,11 @@ fn each_hindrance_has_its_words() {
         assert_eq!(code(&waits(reason, silent)), expected, "{reason}");
         assert_eq!(judged(&waits(reason, silent)).level, Level::Critical);
     }
-    assert_eq!(code(&json!({ "name": "x", "kind": "mirror" })), "stopped", "an empty answer does not hurt");
+    assert_eq!(
+        code(&json!({ "name": "x", "kind": "mirror" })),
+        "stopped",
+        "an empty answer does not hurt"
+    );
 }
 
 /// After an upgrade engines went on with the former, deleted program, and nothing said so.
@@ -175,14 +270,35 @@ fn engines_from_before_an_upgrade_are_named() {
 /// `/etc/postgresql` was changed on one node only, or PostgreSQL listened to its own machine: all green, and clients refused.
 #[test]
 fn what_clients_would_meet_is_named() {
-    let with_lines = |rules: &str| json!({ "alike": { "pg_hba.conf": rules, "user postgres": "uid=105" } });
-    let module = with(with(healthy(), 0, &with_lines("one")), 1, &with_lines("other"));
-    let module = with(module, 1, &json!({ "unreached": ["10.0.0.100:5432 accepts no connection: refused"] }));
+    let with_lines =
+        |rules: &str| json!({ "alike": { "pg_hba.conf": rules, "user postgres": "uid=105" } });
+    let module = with(
+        with(healthy(), 0, &with_lines("one")),
+        1,
+        &with_lines("other"),
+    );
+    let module = with(
+        module,
+        1,
+        &json!({ "unreached": ["10.0.0.100:5432 accepts no connection: refused"] }),
+    );
     let found = super::findings(&serde_json::from_value(json!({ "modules": [module] })).unwrap());
     let codes: Vec<&str> = found.iter().map(|finding| finding.code.as_str()).collect();
     assert_eq!(codes, ["not_alike", "unreached"]);
-    assert!(found[0].text.contains("node1 and node2 differ in pg_hba.conf: make them the same"), "{}", found[0].text);
-    assert!(found[1].text.contains("node2 does not reach it as clients do: 10.0.0.100:5432 accepts no connection"), "{}", found[1].text);
+    assert!(
+        found[0]
+            .text
+            .contains("node1 and node2 differ in pg_hba.conf: make them the same"),
+        "{}",
+        found[0].text
+    );
+    assert!(
+        found[1].text.contains(
+            "node2 does not reach it as clients do: 10.0.0.100:5432 accepts no connection"
+        ),
+        "{}",
+        found[1].text
+    );
 }
 
 #[test]
@@ -191,19 +307,42 @@ fn a_drained_server_hides_no_failed_one() {
     let drained = json!({ "state": "UP", "readiness": "transient", "reason_code": "drained" });
     let mut farm = with(with(healthy(), 0, &drained), 1, &up);
     farm["kind"] = json!("farm");
-    assert!(judged(&farm).todo.contains("`understudy undrain pg --node node1`"));
+    assert!(
+        judged(&farm)
+            .todo
+            .contains("`understudy undrain pg --node node1`")
+    );
     assert_eq!(judged(&with(farm.clone(), 1, &drained)).code, "all_drained");
-    farm["nodes"].as_array_mut().unwrap().push(json!({ "node": "node3" }));
-    assert!(judged(&farm).todo.contains("`understudy log pg --node node3`"));
+    farm["nodes"]
+        .as_array_mut()
+        .unwrap()
+        .push(json!({ "node": "node3" }));
+    assert!(
+        judged(&farm)
+            .todo
+            .contains("`understudy log pg --node node3`")
+    );
 }
 
 #[test]
 fn a_promotion_against_a_node_that_answers_tells_whose_data_gives_way() {
     use crate::api::{Follows, Order, Request};
     let module = serde_json::from_value(healthy()).unwrap();
-    for (code, begins) in [("split_accepted", "node1 stops the application"), ("accepted", "node2 starts the application")] {
-        let first = Follows { node: "node2".into(), follows: String::new(), reason_code: code.into() };
+    for (code, begins) in [
+        ("split_accepted", "node1 stops the application"),
+        ("accepted", "node2 starts the application"),
+    ] {
+        let first = Follows {
+            node: "node2".into(),
+            follows: String::new(),
+            reason_code: code.into(),
+        };
         let told = chain::chain(&module, &Request::Promote(Order::default()), &[first], None);
-        assert!(told.len() == 2 && told[0].starts_with(begins) && told[1].starts_with("node1 gets the data of node2"), "{told:?}");
+        assert!(
+            told.len() == 2
+                && told[0].starts_with(begins)
+                && told[1].starts_with("node1 gets the data of node2"),
+            "{told:?}"
+        );
     }
 }

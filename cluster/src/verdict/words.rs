@@ -76,14 +76,24 @@ cases! {
 }
 
 /// Level, stable code, what happened, what is lost, what to do.
-pub type Text = (Level, &'static str, &'static str, &'static str, &'static str);
+pub type Text = (
+    Level,
+    &'static str,
+    &'static str,
+    &'static str,
+    &'static str,
+);
 
 /// The words.
 pub fn text(case: Case) -> Text {
     match case {
-        Case::InSync => {
-            (Ok, "in_sync", "{module} runs on {node}{since}{before}. {peer} has a full copy and takes over if {node} fails.", "{lost}", "")
-        }
+        Case::InSync => (
+            Ok,
+            "in_sync",
+            "{module} runs on {node}{since}{before}. {peer} has a full copy and takes over if {node} fails.",
+            "{lost}",
+            "",
+        ),
         Case::PeerSilent => (
             Warning,
             "peer_silent",
@@ -377,14 +387,15 @@ pub fn lost(whole: Option<bool>, sure: bool) -> &'static str {
         (Some(true), false) => {
             "Nothing that was acknowledged is lost. (Should {peer} still serve somebody, cut off from here, then its changes are kept apart when it is back.)"
         }
-        (Some(false), _) => "Changes may be missing: {node} took the lead without the newest data, as it was ordered to.",
+        (Some(false), _) => {
+            "Changes may be missing: {node} took the lead without the newest data, as it was ordered to."
+        }
         (None, _) => "",
     }
 }
 
 /// `{lost}`, where the data of a node gave way since the service began: what had been acknowledged there is not in what is served.
-pub const GAVE_WAY: &str =
-    "Changes that the other side made on its own gave way. They are kept: `understudy kept {module}` says where, and how to use them.";
+pub const GAVE_WAY: &str = "Changes that the other side made on its own gave way. They are kept: `understudy kept {module}` says where, and how to use them.";
 
 /// `{followed}`, where the copy of a node whose daemon is gone is whole, and its engine still connected.
 pub const FOLLOWED: &str = "Nothing is being lost: {peer} still gets every change.";

@@ -55,7 +55,11 @@ pub struct EtcdSettings {
 impl EtcdSettings {
     /// For the cluster of that name. `state`: the node's directory that survives reboots.
     pub fn new(etcd: config::Etcd, cluster: &str, state: &Path) -> EtcdSettings {
-        EtcdSettings { etcd, cluster: cluster.to_owned(), remembered: state.join(REMEMBERED) }
+        EtcdSettings {
+            etcd,
+            cluster: cluster.to_owned(),
+            remembered: state.join(REMEMBERED),
+        }
     }
 }
 
@@ -85,10 +89,20 @@ struct EtcdValue {
 
 impl EtcdValue {
     fn decode<T: DeserializeOwned>(&self) -> Result<Option<T>, CallError> {
-        let Some(value) = &self.value else { return Ok(None) };
-        let decoded = BASE64_STANDARD.decode(value).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let Some(value) = &self.value else {
+            return Ok(None);
+        };
+        let decoded = BASE64_STANDARD
+            .decode(value)
+            .ok()
+            .and_then(|bytes| serde_json::from_slice(&bytes).ok());
         // Not written over: it may be of a later version, or not ours.
-        let strange = || CallError::Malformed(format!("the key {} is of another version: upgrade, or remove it", self.key));
+        let strange = || {
+            CallError::Malformed(format!(
+                "the key {} is of another version: upgrade, or remove it",
+                self.key
+            ))
+        };
         decoded.ok_or_else(strange).map(Some)
     }
 }
@@ -103,26 +117,52 @@ pub struct EtcdStore {
 impl EtcdStore {
     /// Nothing is read or connected before the first question.
     pub fn new(settings: EtcdSettings) -> EtcdStore {
-        let EtcdSettings { etcd, cluster, remembered } = settings;
-        EtcdStore { gateway: Gateway::new(etcd), cluster, remembered }
+        let EtcdSettings {
+            etcd,
+            cluster,
+            remembered,
+        } = settings;
+        EtcdStore {
+            gateway: Gateway::new(etcd),
+            cluster,
+            remembered,
+        }
     }
 
     /// Decides on what is stored, and answers when that is. The same request may come twice.
-    pub fn ask(&self, module: Uuid, request: &WitnessRequest, timeout: Duration) -> Result<Reply, CallError> {
+    pub fn ask(
+        &self,
+        module: Uuid,
+        request: &WitnessRequest,
+        timeout: Duration,
+    ) -> Result<Reply, CallError> {
         let until = Instant::now() + timeout;
-        let sets = if let WitnessRequest::QueryMany { sets } = request { sets.as_slice() } else { std::slice::from_ref(&module) };
+        let sets = if let WitnessRequest::QueryMany { sets } = request {
+            sets.as_slice()
+        } else {
+            std::slice::from_ref(&module)
+        };
         loop {
             let (memory, stored) = self.look(sets, until)?;
             let mut known = BTreeMap::new();
             for (set, stored) in sets.iter().zip(&stored[1..]) {
                 let entry: Option<EtcdEntry> = stored.decode()?;
-                known.extend(entry.filter(|entry| entry.incarnation == memory.incarnation).map(|entry| (*set, entry.record)));
+                known.extend(
+                    entry
+                        .filter(|entry| entry.incarnation == memory.incarnation)
+                        .map(|entry| (*set, entry.record)),
+                );
             }
             let mut witness = Witness::stored(memory.incarnation, known);
             let (reply, changed) = witness.handle(module, request);
             let record = witness.record(module).filter(|_| changed);
-            let Some(record) = record else { return Ok(reply) };
-            let entry = EtcdEntry { incarnation: memory.incarnation, record: record.clone() };
+            let Some(record) = record else {
+                return Ok(reply);
+            };
+            let entry = EtcdEntry {
+                incarnation: memory.incarnation,
+                record: record.clone(),
+            };
             if self.swap(&stored, &stored[1], &entry, until)? {
                 return Ok(reply);
             }
@@ -150,7 +190,10 @@ impl EtcdStore {
                 std::thread::sleep(pause);
             }
         };
-        std::thread::Builder::new().name("etcd".into()).spawn(run).map(drop)
+        std::thread::Builder::new()
+            .name("etcd".into())
+            .spawn(run)
+            .map(drop)
     }
 
     /// Raises the count, unless somebody has since it was `before`; what it is now, which this node's disk knows.
@@ -158,19 +201,26 @@ impl EtcdStore {
         let until = Instant::now() + PATIENCE;
         let (mut memory, stored) = self.look(&[], until)?;
         if before.is_none_or(|before| before == memory.count) {
-            let next = Memory { count: memory.count.saturating_add(1), ..memory.clone() };
+            let next = Memory {
+                count: memory.count.saturating_add(1),
+                ..memory.clone()
+            };
             if self.swap(&stored, &stored[0], &next, until)? {
                 memory = next;
             }
         }
         let path = &self.remembered;
-        crate::durable::replace(path, format!("{}\n", memory.count).as_bytes())
-            .map_err(|why| CallError::Unreachable(format!("{} cannot be written: {why}", path.display())))?;
+        crate::durable::replace(path, format!("{}\n", memory.count).as_bytes()).map_err(|why| {
+            CallError::Unreachable(format!("{} cannot be written: {why}", path.display()))
+        })?;
         Ok(memory.count)
     }
 
     fn remembered(&self) -> u64 {
-        fs::read_to_string(&self.remembered).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)
+        fs::read_to_string(&self.remembered)
+            .ok()
+            .and_then(|text| text.trim().parse().ok())
+            .unwrap_or(0)
     }
 
     /// The memory, which is one that counts, and what is stored: it, then the sets.
@@ -183,12 +233,22 @@ impl EtcdStore {
             let count = found.as_ref().map_or(0, |memory| memory.count);
             match found {
                 Some(memory) if memory.schema != SCHEMA => {
-                    return Err(CallError::Malformed(format!("{} has schema {}: upgrade", stored[0].key, memory.schema)));
+                    return Err(CallError::Malformed(format!(
+                        "{} has schema {}: upgrade",
+                        stored[0].key, memory.schema
+                    )));
                 }
-                Some(memory) if memory.etcd == etcd && count >= remembered => return Ok((memory, stored)),
+                Some(memory) if memory.etcd == etcd && count >= remembered => {
+                    return Ok((memory, stored));
+                }
                 found => {
                     let count = count.max(remembered).saturating_add(1);
-                    let fresh = Memory { schema: SCHEMA, etcd, incarnation: Uuid::new_v4(), count };
+                    let fresh = Memory {
+                        schema: SCHEMA,
+                        etcd,
+                        incarnation: Uuid::new_v4(),
+                        count,
+                    };
                     if self.swap(&stored[..1], &stored[0], &fresh, until)? && found.is_some() {
                         tracing::warn!(
                             "etcd was put back to an older state: what it holds counts no more, and pairs in sync register anew"
@@ -202,30 +262,54 @@ impl EtcdStore {
     /// The id of the etcd, and what it holds now: a majority has confirmed that.
     fn read(&self, sets: &[Uuid], until: Instant) -> Result<(String, Vec<EtcdValue>), CallError> {
         let key = |name: &str| format!("understudy/{}/{name}", self.cluster);
-        let keys: Vec<String> = std::iter::once(key(MEMORY)).chain(sets.iter().map(|set| key(&set.to_string()))).collect();
+        let keys: Vec<String> = std::iter::once(key(MEMORY))
+            .chain(sets.iter().map(|set| key(&set.to_string())))
+            .collect();
         let (mut etcd, mut stored) = (String::new(), Vec::new());
         for keys in keys.chunks(KEYS) {
-            let ranges = keys.iter().map(|key| json!({ "request_range": { "key": BASE64_STANDARD.encode(key) } }));
-            let answer = self.gateway.transact(&json!({ "success": ranges.collect::<Vec<_>>() }), until)?;
+            let ranges = keys
+                .iter()
+                .map(|key| json!({ "request_range": { "key": BASE64_STANDARD.encode(key) } }));
+            let answer = self
+                .gateway
+                .transact(&json!({ "success": ranges.collect::<Vec<_>>() }), until)?;
             if answer.responses.len() != keys.len() {
                 return Err(CallError::Malformed("etcd left keys out".into()));
             }
             etcd = answer.header.cluster_id;
-            stored.extend(keys.iter().zip(answer.responses).map(|(key, found)| match found.response_range.kvs.into_iter().next() {
-                Some(pair) => EtcdValue { key: key.clone(), revision: pair.mod_revision, value: Some(pair.value) },
-                None => EtcdValue { key: key.clone(), revision: "0".into(), value: None },
+            stored.extend(keys.iter().zip(answer.responses).map(|(key, found)| {
+                match found.response_range.kvs.into_iter().next() {
+                    Some(pair) => EtcdValue {
+                        key: key.clone(),
+                        revision: pair.mod_revision,
+                        value: Some(pair.value),
+                    },
+                    None => EtcdValue {
+                        key: key.clone(),
+                        revision: "0".into(),
+                        value: None,
+                    },
+                }
             }));
         }
         Ok((etcd, stored))
     }
 
     /// Writes one key if all are as they were read. False: they are not.
-    fn swap(&self, read: &[EtcdValue], place: &EtcdValue, value: &impl Serialize, until: Instant) -> Result<bool, CallError> {
-        let same =
-            |stored: &EtcdValue| json!({ "key": BASE64_STANDARD.encode(&stored.key), "target": "MOD", "mod_revision": stored.revision });
+    fn swap(
+        &self,
+        read: &[EtcdValue],
+        place: &EtcdValue,
+        value: &impl Serialize,
+        until: Instant,
+    ) -> Result<bool, CallError> {
+        let same = |stored: &EtcdValue| json!({ "key": BASE64_STANDARD.encode(&stored.key), "target": "MOD", "mod_revision": stored.revision });
         let value = serde_json::to_vec(value).expect("plain data becomes JSON");
         let put = json!({ "request_put": { "key": BASE64_STANDARD.encode(&place.key), "value": BASE64_STANDARD.encode(value) } });
-        let answer = self.gateway.transact(&json!({ "compare": read.iter().map(same).collect::<Vec<_>>(), "success": [put] }), until)?;
+        let answer = self.gateway.transact(
+            &json!({ "compare": read.iter().map(same).collect::<Vec<_>>(), "success": [put] }),
+            until,
+        )?;
         Ok(answer.succeeded)
     }
 }
@@ -255,7 +339,11 @@ struct EtcdSession {
 impl Gateway {
     /// Nothing is read or connected before the first question.
     pub fn new(config: config::Etcd) -> Gateway {
-        Gateway { config, session: Mutex::default(), member: AtomicUsize::new(0) }
+        Gateway {
+            config,
+            session: Mutex::default(),
+            member: AtomicUsize::new(0),
+        }
     }
 
     /// A transaction, by the first member that answers. Each gets its share of the time that is left.
@@ -269,7 +357,11 @@ impl Gateway {
                 break;
             }
             let at = self.member.load(Ordering::Relaxed);
-            match self.call_one(members[at % members.len()], transaction, Instant::now() + share) {
+            match self.call_one(
+                members[at % members.len()],
+                transaction,
+                Instant::now() + share,
+            ) {
                 Ok(answer) => return Ok(answer),
                 Err(why) => failed = why,
             }
@@ -277,12 +369,22 @@ impl Gateway {
                 *self.session.lock() = None;
             }
             // Unless another thread has gone on already.
-            let _ = self.member.compare_exchange(at, (at + 1) % members.len(), Ordering::Relaxed, Ordering::Relaxed);
+            let _ = self.member.compare_exchange(
+                at,
+                (at + 1) % members.len(),
+                Ordering::Relaxed,
+                Ordering::Relaxed,
+            );
         }
         Err(failed)
     }
 
-    fn call_one(&self, member: SocketAddr, transaction: &Value, until: Instant) -> Result<TxnResponse, CallError> {
+    fn call_one(
+        &self,
+        member: SocketAddr,
+        transaction: &Value,
+        until: Instant,
+    ) -> Result<TxnResponse, CallError> {
         let known = self.session.lock().clone();
         let session = match known {
             Some(session) => session,
@@ -297,12 +399,19 @@ impl Gateway {
 
     /// Reads the files, and logs in where there is a user.
     fn log_in(&self, member: SocketAddr, until: Instant) -> Result<EtcdSession, CallError> {
-        let mut session = EtcdSession { agent: self.agent().map_err(CallError::Unreachable)?, token: None };
+        let mut session = EtcdSession {
+            agent: self.agent().map_err(CallError::Unreachable)?,
+            token: None,
+        };
         if let Some((user, file)) = &self.config.login {
-            let password = secret(file).and_then(|bytes| String::from_utf8(bytes).map_err(|why| format!("{}: {why}", file.display())));
+            let password = secret(file).and_then(|bytes| {
+                String::from_utf8(bytes).map_err(|why| format!("{}: {why}", file.display()))
+            });
             let password = password.map_err(CallError::Unreachable)?;
-            let words = json!({ "name": user, "password": password.trim_end_matches(['\r', '\n']) });
-            let login: AuthResponse = self.post(&session, member, "auth/authenticate", &words, until)?;
+            let words =
+                json!({ "name": user, "password": password.trim_end_matches(['\r', '\n']) });
+            let login: AuthResponse =
+                self.post(&session, member, "auth/authenticate", &words, until)?;
             session.token = Some(login.token);
         }
         Ok(session)
@@ -310,16 +419,32 @@ impl Gateway {
 
     fn agent(&self) -> Result<Agent, String> {
         // Whatever the environment says of proxies: none may stand between a node and its quorum.
-        let agent = Agent::config_builder().proxy(None).max_redirects(0).http_status_as_error(false).user_agent("understudy");
-        let Some(ca) = &self.config.ca else { return Ok(agent.build().into()) };
-        let client = self.config.identity.as_ref().map(|(certificate, key)| -> Result<ClientCert, String> {
-            let private = PrivateKey::from_pem(&secret(key)?).map_err(|why| format!("{}: {why}", key.display()))?;
-            Ok(ClientCert::new_with_certs(&certificates(certificate)?, private))
-        });
+        let agent = Agent::config_builder()
+            .proxy(None)
+            .max_redirects(0)
+            .http_status_as_error(false)
+            .user_agent("understudy");
+        let Some(ca) = &self.config.ca else {
+            return Ok(agent.build().into());
+        };
+        let client =
+            self.config
+                .identity
+                .as_ref()
+                .map(|(certificate, key)| -> Result<ClientCert, String> {
+                    let private = PrivateKey::from_pem(&secret(key)?)
+                        .map_err(|why| format!("{}: {why}", key.display()))?;
+                    Ok(ClientCert::new_with_certs(
+                        &certificates(certificate)?,
+                        private,
+                    ))
+                });
         let tls = TlsConfig::builder()
             .root_certs(RootCerts::new_with_certs(&certificates(ca)?))
             .client_cert(client.transpose()?)
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
+            .unversioned_rustls_crypto_provider(Arc::new(
+                rustls::crypto::aws_lc_rs::default_provider(),
+            ));
         Ok(agent.tls_config(tls.build()).build().into())
     }
 
@@ -334,26 +459,55 @@ impl Gateway {
     ) -> Result<T, CallError> {
         let failed = |why: ureq::Error| match why {
             ureq::Error::Timeout(_) => CallError::Timeout,
-            ureq::Error::Io(why) if why.kind() == ErrorKind::ConnectionRefused => CallError::Unreachable(format!("{member}: {why}")),
+            ureq::Error::Io(why) if why.kind() == ErrorKind::ConnectionRefused => {
+                CallError::Unreachable(format!("{member}: {why}"))
+            }
             why => CallError::Interrupted(format!("{member}: {why}")),
         };
-        let scheme = if self.config.ca.is_some() { "https" } else { "http" };
-        let mut request = session.agent.post(format!("{scheme}://{member}/v3/{what}")).header("Content-Type", "application/json");
+        let scheme = if self.config.ca.is_some() {
+            "https"
+        } else {
+            "http"
+        };
+        let mut request = session
+            .agent
+            .post(format!("{scheme}://{member}/v3/{what}"))
+            .header("Content-Type", "application/json");
         if let Some(token) = &session.token {
             request = request.header("Authorization", token);
         }
-        let left = until.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
-        let sent = request.config().timeout_global(Some(left)).build().send(body.to_string().as_bytes());
+        let left = until
+            .saturating_duration_since(Instant::now())
+            .max(Duration::from_millis(1));
+        let sent = request
+            .config()
+            .timeout_global(Some(left))
+            .build()
+            .send(body.to_string().as_bytes());
         let mut answer = sent.map_err(failed)?;
-        let bytes = answer.body_mut().with_config().limit(BYTES).read_to_vec().map_err(failed)?;
+        let bytes = answer
+            .body_mut()
+            .with_config()
+            .limit(BYTES)
+            .read_to_vec()
+            .map_err(failed)?;
         if !answer.status().is_success() {
             // JSON, or a line of plain text.
-            let told = serde_json::from_slice::<Value>(&bytes).ok().and_then(|told| told["error"].as_str().map(str::to_owned));
+            let told = serde_json::from_slice::<Value>(&bytes)
+                .ok()
+                .and_then(|told| told["error"].as_str().map(str::to_owned));
             let told = told.unwrap_or_else(|| String::from_utf8_lossy(&bytes).into_owned());
             let shown: String = told.trim().chars().take(SHOWN).collect();
-            return Err(CallError::Refused(format!("{member}: {}: {shown}", answer.status())));
+            return Err(CallError::Refused(format!(
+                "{member}: {}: {shown}",
+                answer.status()
+            )));
         }
-        serde_json::from_slice(&bytes).map_err(|why| CallError::Malformed(format!("{member} is no etcd of version 3.4 or later ({why})")))
+        serde_json::from_slice(&bytes).map_err(|why| {
+            CallError::Malformed(format!(
+                "{member} is no etcd of version 3.4 or later ({why})"
+            ))
+        })
     }
 }
 
@@ -398,13 +552,20 @@ struct AuthResponse {
 fn read(file: &Path) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     let read = File::open(file).and_then(|file| file.take(BYTES).read_to_end(&mut bytes));
-    read.map(|_| bytes).map_err(|why| format!("{}: {why}", file.display()))
+    read.map(|_| bytes)
+        .map_err(|why| format!("{}: {why}", file.display()))
 }
 
 fn secret(file: &Path) -> Result<Vec<u8>, String> {
-    let mode = fs::metadata(file).map_err(|why| format!("{}: {why}", file.display()))?.mode();
+    let mode = fs::metadata(file)
+        .map_err(|why| format!("{}: {why}", file.display()))?
+        .mode();
     let shown = file.display();
-    if mode & 0o077 == 0 { read(file) } else { Err(format!("{shown}: others may read it (chmod 600 {shown})")) }
+    if mode & 0o077 == 0 {
+        read(file)
+    } else {
+        Err(format!("{shown}: others may read it (chmod 600 {shown})"))
+    }
 }
 
 fn certificates(file: &Path) -> Result<Vec<Certificate<'static>>, String> {
@@ -415,5 +576,9 @@ fn certificates(file: &Path) -> Result<Vec<Certificate<'static>>, String> {
         Err(why) => Some(Err(format!("{}: {why}", file.display()))),
     });
     let found: Vec<_> = found.collect::<Result<_, _>>()?;
-    if found.is_empty() { Err(format!("{}: there is no certificate in it", file.display())) } else { Ok(found) }
+    if found.is_empty() {
+        Err(format!("{}: there is no certificate in it", file.display()))
+    } else {
+        Ok(found)
+    }
 }

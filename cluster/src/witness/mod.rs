@@ -54,7 +54,11 @@ impl Question {
 
     /// From the wire.
     pub fn decode(bytes: &[u8]) -> Option<Question> {
-        if bytes.len() > QUESTION { None } else { decode(bytes) }
+        if bytes.len() > QUESTION {
+            None
+        } else {
+            decode(bytes)
+        }
     }
 }
 
@@ -83,12 +87,16 @@ enum Backend {
 impl WitnessClient {
     /// `keys`: of the witness' key file, not the cluster's.
     pub fn new(address: SocketAddr, keys: Keys) -> WitnessClient {
-        WitnessClient { way: Backend::Process(Line::new(LinePurpose::Witness, vec![address], keys)) }
+        WitnessClient {
+            way: Backend::Process(Line::new(LinePurpose::Witness, vec![address], keys)),
+        }
     }
 
     /// An etcd holds the records.
     pub fn etcd(settings: EtcdSettings) -> WitnessClient {
-        WitnessClient { way: Backend::Etcd(Arc::new(EtcdStore::new(settings))) }
+        WitnessClient {
+            way: Backend::Etcd(Arc::new(EtcdStore::new(settings))),
+        }
     }
 
     /// Lets this node find out when etcd is put back to an old state, as long as this client is there. Once for each daemon.
@@ -101,13 +109,23 @@ impl WitnessClient {
 
     /// Asks about the replicated set `module`, and waits for the answer at most `timeout`. Requests may be repeated: the same one gets the
     /// same answer as long as nothing else was granted.
-    pub fn ask(&self, module: Uuid, request: &WitnessRequest, timeout: Duration) -> Result<Reply, CallError> {
+    pub fn ask(
+        &self,
+        module: Uuid,
+        request: &WitnessRequest,
+        timeout: Duration,
+    ) -> Result<Reply, CallError> {
         let line = match &self.way {
             Backend::Process(line) => line,
             Backend::Etcd(etcd) => return etcd.ask(module, request, timeout),
         };
-        let question = Question { module, request: request.clone() };
+        let question = Question {
+            module,
+            request: request.clone(),
+        };
         let answer = line.call(&question.encode(), timeout)?;
-        decode_reply(&answer).ok_or_else(|| CallError::Malformed("it is of another version: upgrade the older one".into()))
+        decode_reply(&answer).ok_or_else(|| {
+            CallError::Malformed("it is of another version: upgrade the older one".into())
+        })
     }
 }

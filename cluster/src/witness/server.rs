@@ -54,21 +54,47 @@ impl WitnessServer {
     pub fn start(listen: SocketAddr, keys: &Path, state: &Path) -> Result<WitnessServer, Failure> {
         let lock = lock(state)?;
         let mut directory = ClusterStore::open(keys, state).map_err(|why| match why {
-            RecordError::Newer(_) => failure(FailureKind::Refused, format!("{}: a record: {why}", state.display()), "start the newer one"),
-            why => failure(FailureKind::Failed, format!("{}: {why}", state.display()), "make the state directory readable"),
+            RecordError::Newer(_) => failure(
+                FailureKind::Refused,
+                format!("{}: a record: {why}", state.display()),
+                "start the newer one",
+            ),
+            why => failure(
+                FailureKind::Failed,
+                format!("{}: {why}", state.display()),
+                "make the state directory readable",
+            ),
         })?;
         directory.look().map_err(|why| {
             let cure = "name a directory with --keys, and put each cluster's witness key into a file there";
             failure(FailureKind::Usage, format!("{}: {why}", keys.display()), cure)
         })?;
         if directory.auth().is_none() {
-            tracing::warn!("{} holds no keys: nobody gets votes before it does", keys.display());
+            tracing::warn!(
+                "{} holds no keys: nobody gets votes before it does",
+                keys.display()
+            );
         }
-        let desk = Arc::new(VoteHandler { directory: RwLock::new(directory), refused: Quiet::default(), failed: Quiet::default() });
+        let desk = Arc::new(VoteHandler {
+            directory: RwLock::new(directory),
+            refused: Quiet::default(),
+            failed: Quiet::default(),
+        });
         let taking = desk.clone();
-        let acceptor =
-            Acceptor::start("witness", &[listen], limits::WITNESS_CONNECTIONS, &[], Arc::new(move |arrival| taking.take(arrival)))
-                .map_err(|why| failure(FailureKind::Failed, why, "name an address of this host and a free port with --listen"))?;
+        let acceptor = Acceptor::start(
+            "witness",
+            &[listen],
+            limits::WITNESS_CONNECTIONS,
+            &[],
+            Arc::new(move |arrival| taking.take(arrival)),
+        )
+        .map_err(|why| {
+            failure(
+                FailureKind::Failed,
+                why,
+                "name an address of this host and a free port with --listen",
+            )
+        })?;
         let (stop, stopped) = bounded::<()>(0);
         let looking = std::thread::Builder::new()
             .name("keys".into())
@@ -78,7 +104,12 @@ impl WitnessServer {
                 }
             })
             .map_err(|why| failure(FailureKind::Failed, why, "free memory and threads"))?;
-        Ok(WitnessServer { acceptor: Some(acceptor), stop: Some(stop), looking: Some(looking), _lock: lock })
+        Ok(WitnessServer {
+            acceptor: Some(acceptor),
+            stop: Some(stop),
+            looking: Some(looking),
+            _lock: lock,
+        })
     }
 
     /// Where it listens.
@@ -100,15 +131,33 @@ impl Drop for WitnessServer {
 /// One witness for one memory: two would grant twice.
 fn lock(state: &Path) -> Result<File, Failure> {
     let told = |why: io::Error| {
-        failure(FailureKind::Failed, format!("{}: {why}", state.display()), "name a directory that this user can write with --state")
+        failure(
+            FailureKind::Failed,
+            format!("{}: {why}", state.display()),
+            "name a directory that this user can write with --state",
+        )
     };
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(state).map_err(told)?;
-    let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(state.join(LOCK)).map_err(told)?;
+    std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(state)
+        .map_err(told)?;
+    let file = OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .mode(0o600)
+        .open(state.join(LOCK))
+        .map_err(told)?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(file),
         Err(rustix::io::Errno::WOULDBLOCK) => {
             let why = format!("another witness uses {}", state.display());
-            Err(failure(FailureKind::Refused, why, "stop it, or name another directory with --state"))
+            Err(failure(
+                FailureKind::Refused,
+                why,
+                "stop it, or name another directory with --state",
+            ))
         }
         Err(why) => Err(told(why.into())),
     }
@@ -130,19 +179,36 @@ impl VoteHandler {
                 tracing::warn!(%from, unsaid, "a connection was refused: {why}");
             }
         };
-        let Some(auth) = self.directory.read().auth() else { return refuse(&"there are no keys") };
+        let Some(auth) = self.directory.read().auth() else {
+            return refuse(&"there are no keys");
+        };
         // A check of the port, or who raced and won elsewhere, says nothing.
-        if stream.set_read_timeout(Some(limits::PREFACE_TIMEOUT)).is_err() || !matches!(stream.peek(&mut [0]), Ok(1)) {
+        if stream
+            .set_read_timeout(Some(limits::PREFACE_TIMEOUT))
+            .is_err()
+            || !matches!(stream.peek(&mut [0]), Ok(1))
+        {
             return;
         }
         let deadline = Instant::now() + limits::HANDSHAKE_TIMEOUT;
-        let mut secure = match Secure::accept(stream, &auth, Channel::Witness, deadline, |_| Ok(Vec::new())) {
-            Ok((secure, _)) => secure,
-            Err(why) => return refuse(&why),
-        };
+        let mut secure =
+            match Secure::accept(
+                stream,
+                &auth,
+                Channel::Witness,
+                deadline,
+                |_| Ok(Vec::new()),
+            ) {
+                Ok((secure, _)) => secure,
+                Err(why) => return refuse(&why),
+            };
         let key = secure.key_id();
-        let Some(cluster) = self.directory.read().cluster(&key) else { return refuse(&"its key was removed") };
-        let Some(_entered) = cluster.enter() else { return refuse(&"its cluster has too many connections") };
+        let Some(cluster) = self.directory.read().cluster(&key) else {
+            return refuse(&"its key was removed");
+        };
+        let Some(_entered) = cluster.enter() else {
+            return refuse(&"its cluster has too many connections");
+        };
         if !place.promote(secure.stream()) {
             return refuse(&"too many connections at once");
         }
@@ -154,23 +220,44 @@ impl VoteHandler {
         tracing::debug!(%from, %ended, "a connection has ended");
     }
 
-    fn answer(&self, secure: &mut Secure, key: &[u8; 16], cluster: &Arc<WitnessedCluster>) -> Result<(), SecureError> {
+    fn answer(
+        &self,
+        secure: &mut Secure,
+        key: &[u8; 16],
+        cluster: &Arc<WitnessedCluster>,
+    ) -> Result<(), SecureError> {
         secure.wait(Instant::now() + limits::SERVER_IDLE)?;
         let message = secure.recv(Instant::now() + limits::REQUEST_TIMEOUT)?;
-        let still = self.directory.read().cluster(key).is_some_and(|now| Arc::ptr_eq(&now, cluster));
+        let still = self
+            .directory
+            .read()
+            .cluster(key)
+            .is_some_and(|now| Arc::ptr_eq(&now, cluster));
         if !still {
             return Err(SecureError::Malformed("its key was removed"));
         }
         let (kind, answer) = match message.kind {
             MessageKind::Ping => (MessageKind::Pong, Vec::new()),
-            MessageKind::Request => (MessageKind::Answer, witness::encode_reply(&self.vote(cluster, &message.bytes)?)),
-            MessageKind::Answer | MessageKind::Pong => return Err(SecureError::Malformed("an answer to nothing")),
+            MessageKind::Request => (
+                MessageKind::Answer,
+                witness::encode_reply(&self.vote(cluster, &message.bytes)?),
+            ),
+            MessageKind::Answer | MessageKind::Pong => {
+                return Err(SecureError::Malformed("an answer to nothing"));
+            }
         };
-        secure.send(kind, message.number, &answer, Instant::now() + limits::ANSWER_TIMEOUT)
+        secure.send(
+            kind,
+            message.number,
+            &answer,
+            Instant::now() + limits::ANSWER_TIMEOUT,
+        )
     }
 
     fn vote(&self, cluster: &WitnessedCluster, bytes: &[u8]) -> Result<Reply, SecureError> {
-        let Some(Question { module, request }) = Question::decode(bytes) else { return Ok(Reply::Malformed) };
+        let Some(Question { module, request }) = Question::decode(bytes) else {
+            return Ok(Reply::Malformed);
+        };
         cluster.handle(module, &request).map_err(|error| {
             if let Some(unsaid) = self.failed.say() {
                 tracing::error!(%error, unsaid, "{} cannot be written: nothing is granted", cluster.path().display());
@@ -213,12 +300,21 @@ impl ClusterStore {
                 Err(RecordError::Damaged(why)) => put_aside(&path, &why)?,
                 Err(RecordError::Newer(schema)) => return Err(RecordError::Newer(schema)),
                 Err(RecordError::Io(why)) => {
-                    return Err(io::Error::new(why.kind(), format!("{}: {why}", path.display())).into());
+                    return Err(
+                        io::Error::new(why.kind(), format!("{}: {why}", path.display())).into(),
+                    );
                 }
             }
         }
         let by_key = HashMap::new();
-        Ok(ClusterStore { folder: folder.into(), state: state.into(), clusters, by_key, ring: None, prints: None })
+        Ok(ClusterStore {
+            folder: folder.into(),
+            state: state.into(),
+            clusters,
+            by_key,
+            ring: None,
+            prints: None,
+        })
     }
 
     /// The cluster that has this key now.
@@ -242,7 +338,11 @@ impl ClusterStore {
             match self.read(&self.folder.join(name), &by_key) {
                 Ok((ring, cluster)) => {
                     by_key.extend(ring.iter().map(|key| (key.id, cluster.clone())));
-                    if !self.clusters.iter().any(|known| Arc::ptr_eq(known, &cluster)) {
+                    if !self
+                        .clusters
+                        .iter()
+                        .any(|known| Arc::ptr_eq(known, &cluster))
+                    {
                         self.clusters.push(cluster);
                     }
                     rings.push(ring);
@@ -251,13 +351,23 @@ impl ClusterStore {
                     complete = false;
                     tracing::error!("{}: this cluster gets no votes: {why}", name.display());
                 }
-                Err(Unusable::File(why)) => tracing::error!("{}: this cluster gets no votes: {why}", name.display()),
+                Err(Unusable::File(why)) => {
+                    tracing::error!("{}: this cluster gets no votes: {why}", name.display())
+                }
             }
         }
         if prints.len() > limits::CLUSTERS {
-            tracing::error!("{}: more than {} files: the others are not used", self.folder.display(), limits::CLUSTERS);
+            tracing::error!(
+                "{}: more than {} files: the others are not used",
+                self.folder.display(),
+                limits::CLUSTERS
+            );
         }
-        tracing::info!(clusters = rings.len(), "votes for the keys in {}", self.folder.display());
+        tracing::info!(
+            clusters = rings.len(),
+            "votes for the keys in {}",
+            self.folder.display()
+        );
         self.ring = KeyRing::union(&rings);
         self.by_key = by_key;
         // What failed for the disk's sake is tried again at the next look.
@@ -265,19 +375,31 @@ impl ClusterStore {
         Ok(())
     }
 
-    fn read(&self, path: &Path, taken: &HashMap<KeyId, Arc<WitnessedCluster>>) -> Result<(KeyRing, Arc<WitnessedCluster>), Unusable> {
+    fn read(
+        &self,
+        path: &Path,
+        taken: &HashMap<KeyId, Arc<WitnessedCluster>>,
+    ) -> Result<(KeyRing, Arc<WitnessedCluster>), Unusable> {
         let ring = KeyRing::load(path).map_err(|why| Unusable::File(why.to_string()))?;
         if ring.iter().any(|key| taken.contains_key(&key.id)) {
-            return Err(Unusable::File("another file in this directory has one of its keys".into()));
+            return Err(Unusable::File(
+                "another file in this directory has one of its keys".into(),
+            ));
         }
-        let mut known = self.clusters.iter().filter(|cluster| cluster.has_any(&ring));
+        let mut known = self
+            .clusters
+            .iter()
+            .filter(|cluster| cluster.has_any(&ring));
         let now = |why: io::Error| Unusable::Now(format!("its record cannot be written: {why}"));
         match (known.next(), known.next()) {
             (Some(cluster), None) => {
                 cluster.note_keys(&ring).map_err(now)?;
                 Ok((ring, cluster.clone()))
             }
-            (None, _) => Ok((ring.clone(), Arc::new(WitnessedCluster::blank(&self.state, &ring).map_err(now)?))),
+            (None, _) => Ok((
+                ring.clone(),
+                Arc::new(WitnessedCluster::blank(&self.state, &ring).map_err(now)?),
+            )),
             (Some(one), Some(other)) => Err(Unusable::File(format!(
                 "its keys belonged to two clusters ({} and {}): give each cluster a file of its own",
                 one.path().display(),
@@ -297,7 +419,10 @@ enum Unusable {
 fn put_aside(path: &Path, why: &str) -> io::Result<()> {
     let mut aside = path.as_os_str().to_owned();
     aside.push(".damaged");
-    tracing::error!("{}: {why}: put aside; its cluster has to register anew", path.display());
+    tracing::error!(
+        "{}: {why}: put aside; its cluster has to register anew",
+        path.display()
+    );
     std::fs::rename(path, aside)
 }
 
@@ -311,11 +436,21 @@ fn fingerprints(folder: &Path) -> io::Result<BTreeMap<OsString, Print>> {
             continue;
         }
         // A file that has gone meanwhile is seen at the next look.
-        let Ok(found) = std::fs::metadata(entry.path()) else { continue };
+        let Ok(found) = std::fs::metadata(entry.path()) else {
+            continue;
+        };
         if found.is_file() {
             prints.insert(
                 name,
-                (found.ino(), found.size(), found.mtime(), found.mtime_nsec(), found.ctime(), found.ctime_nsec(), found.mode()),
+                (
+                    found.ino(),
+                    found.size(),
+                    found.mtime(),
+                    found.mtime_nsec(),
+                    found.ctime(),
+                    found.ctime_nsec(),
+                    found.mode(),
+                ),
             );
         }
     }
@@ -369,30 +504,47 @@ impl WitnessedCluster {
     /// Of a file of before.
     pub fn load(path: &Path) -> Result<WitnessedCluster, RecordError> {
         let mut text = String::new();
-        let read = File::open(path)?.take(limits::RECORD_FILE + 1).read_to_string(&mut text);
+        let read = File::open(path)?
+            .take(limits::RECORD_FILE + 1)
+            .read_to_string(&mut text);
         match read {
             Ok(length) if length as u64 <= limits::RECORD_FILE => {}
             Ok(_) => return Err(RecordError::Damaged("it is too long".into())),
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(RecordError::Damaged(error.to_string())),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                return Err(RecordError::Damaged(error.to_string()));
+            }
             Err(error) => return Err(error.into()),
         }
         let content = decode(&text)?;
-        Ok(WitnessedCluster { path: path.into(), content: Mutex::new(content), connections: AtomicUsize::new(0) })
+        Ok(WitnessedCluster {
+            path: path.into(),
+            content: Mutex::new(content),
+            connections: AtomicUsize::new(0),
+        })
     }
 
     /// Of a cluster that is not known here: a memory that refuses until a pair in sync registers. On disk when this returns.
     pub fn blank(state: &Path, ring: &KeyRing) -> io::Result<WitnessedCluster> {
         let keys = ids(ring);
         let path = state.join(format!("{}.{SUFFIX}", keys[0].simple()));
-        let content = Content { schema: SCHEMA, keys, memory: Witness::blank(Uuid::new_v4()) };
+        let content = Content {
+            schema: SCHEMA,
+            keys,
+            memory: Witness::blank(Uuid::new_v4()),
+        };
         durable::renew(&path, encode(&content).as_bytes())?;
-        Ok(WitnessedCluster { path, content: Mutex::new(content), connections: AtomicUsize::new(0) })
+        Ok(WitnessedCluster {
+            path,
+            content: Mutex::new(content),
+            connections: AtomicUsize::new(0),
+        })
     }
 
     /// Whether this cluster has or had one of these keys.
     pub fn has_any(&self, ring: &KeyRing) -> bool {
         let content = self.content.lock();
-        ring.iter().any(|key| content.keys.contains(&Uuid::from_bytes(key.id)))
+        ring.iter()
+            .any(|key| content.keys.contains(&Uuid::from_bytes(key.id)))
     }
 
     /// Notes keys that came in a rotation, on disk.
@@ -402,7 +554,10 @@ impl WitnessedCluster {
         if content.keys == keys {
             return Ok(());
         }
-        let next = Content { keys, ..content.clone() };
+        let next = Content {
+            keys,
+            ..content.clone()
+        };
         durable::renew(&self.path, encode(&next).as_bytes())?;
         *content = next;
         Ok(())
@@ -455,7 +610,9 @@ fn ids(ring: &KeyRing) -> Vec<Uuid> {
 fn encode(content: &Content) -> String {
     let mut text = serde_json::to_string(content).expect("plain data becomes JSON");
     text.push('\n');
-    let seal = Seal { blake3: blake3::hash(text.as_bytes()).to_hex().to_string() };
+    let seal = Seal {
+        blake3: blake3::hash(text.as_bytes()).to_hex().to_string(),
+    };
     text.push_str(&serde_json::to_string(&seal).expect("plain data becomes JSON"));
     text.push('\n');
     text
@@ -463,9 +620,12 @@ fn encode(content: &Content) -> String {
 
 fn decode(text: &str) -> Result<Content, RecordError> {
     let damaged = |what: &str| RecordError::Damaged(what.into());
-    let at = text.find('\n').ok_or_else(|| damaged("it has no second line"))?;
+    let at = text
+        .find('\n')
+        .ok_or_else(|| damaged("it has no second line"))?;
     let (line, seal) = text.split_at(at + 1);
-    let seal: Seal = serde_json::from_str(seal).map_err(|_| damaged("its second line holds no digest"))?;
+    let seal: Seal =
+        serde_json::from_str(seal).map_err(|_| damaged("its second line holds no digest"))?;
     if blake3::hash(line.as_bytes()).to_hex().as_str() != seal.blake3 {
         return Err(damaged("its digest does not match"));
     }
@@ -473,7 +633,8 @@ fn decode(text: &str) -> Result<Content, RecordError> {
     struct Schema {
         schema: u32,
     }
-    let schema: Schema = serde_json::from_str(line).map_err(|why| RecordError::Damaged(why.to_string()))?;
+    let schema: Schema =
+        serde_json::from_str(line).map_err(|why| RecordError::Damaged(why.to_string()))?;
     if schema.schema != SCHEMA {
         return Err(RecordError::Newer(schema.schema));
     }

@@ -29,14 +29,21 @@ struct Hosts {
 impl Hosts {
     /// One connection: the primary's end and the secondary's.
     fn connect(&self) -> Outcome<(TcpStream, TcpStream)> {
-        let listener = self.secondary.inside(|| TcpListener::bind((ADDRESSES[1], 0)))??;
-        let near = self.primary.inside(|| TcpStream::connect(listener.local_addr()?))??;
+        let listener = self
+            .secondary
+            .inside(|| TcpListener::bind((ADDRESSES[1], 0)))??;
+        let near = self
+            .primary
+            .inside(|| TcpStream::connect(listener.local_addr()?))??;
         Ok((near, listener.accept()?.0))
     }
 }
 
 fn main() -> Outcome<()> {
-    let hosts = Hosts { primary: Namespace::new()?, secondary: Namespace::new()? };
+    let hosts = Hosts {
+        primary: Namespace::new()?,
+        secondary: Namespace::new()?,
+    };
     hosts.primary.link("eth0", &hosts.secondary, ADDRESSES)?;
     trip::run(&hosts)?;
     bulk::run(&hosts)?;
@@ -46,7 +53,10 @@ fn main() -> Outcome<()> {
 /// The middle value, and the value that 99 of 100 do not exceed.
 fn p50_p99(samples: &mut [f64]) -> (f64, f64) {
     samples.sort_unstable_by(f64::total_cmp);
-    (samples[samples.len() / 2], samples[samples.len() * 99 / 100])
+    (
+        samples[samples.len() / 2],
+        samples[samples.len() * 99 / 100],
+    )
 }
 
 fn median(values: &[f64]) -> f64 {

@@ -26,7 +26,10 @@ pub struct Index {
 impl Index {
     /// An empty index.
     pub fn new() -> Index {
-        Index { shards: (0..SHARDS).map(|_| Default::default()).collect(), levels: Default::default() }
+        Index {
+            shards: (0..SHARDS).map(|_| Default::default()).collect(),
+            levels: Default::default(),
+        }
     }
 
     fn shard(&self, key: MarkKey) -> &Mutex<ActiveShard> {
@@ -37,14 +40,18 @@ impl Index {
     /// Whether a durable mark covers `key`; if so it counts as used in `epoch`.
     pub fn hit(&self, key: MarkKey, epoch: Epoch) -> bool {
         self.hit_one(key, epoch)
-            || Level::COARSER
-                .iter()
-                .any(|l| *l > key.level() && self.levels[*l as usize].load(SeqCst) != 0 && self.hit_one(key.at(*l), epoch))
+            || Level::COARSER.iter().any(|l| {
+                *l > key.level()
+                    && self.levels[*l as usize].load(SeqCst) != 0
+                    && self.hit_one(key.at(*l), epoch)
+            })
     }
 
     fn hit_one(&self, key: MarkKey, epoch: Epoch) -> bool {
         let mut shard = self.shard(key).lock();
-        let Some(last) = shard.marks.get_mut(&key) else { return false };
+        let Some(last) = shard.marks.get_mut(&key) else {
+            return false;
+        };
         *last = epoch.max(*last);
         shard.hits += 1;
         true

@@ -65,7 +65,10 @@ impl MarkKey {
     /// The extent with this index of the object's content.
     pub fn extent(object: ObjectId, index: u64) -> MarkKey {
         debug_assert!(index >> EXTENT_BITS == 0);
-        MarkKey { base: object.0, tail: index }
+        MarkKey {
+            base: object.0,
+            tail: index,
+        }
     }
 
     /// The object of which this is the first extent, if it is one.
@@ -84,7 +87,10 @@ impl MarkKey {
     }
 
     fn span(aspect: Aspect, level: Level, base: u64) -> MarkKey {
-        MarkKey { base, tail: (level as u64) << 56 | (aspect as u64) << EXTENT_BITS }
+        MarkKey {
+            base,
+            tail: (level as u64) << 56 | (aspect as u64) << EXTENT_BITS,
+        }
     }
 
     /// Whether this is an empty slot.
@@ -143,11 +149,20 @@ impl MarkKey {
 
     /// Reads a key from a disk or a peer; `None` when no key looks like this.
     pub(super) fn checked(base: u64, tail: u64) -> Option<MarkKey> {
-        let (level, aspect, extent) = (tail >> 56, tail >> EXTENT_BITS & 0xff, tail & ((1 << EXTENT_BITS) - 1));
+        let (level, aspect, extent) = (
+            tail >> 56,
+            tail >> EXTENT_BITS & 0xff,
+            tail & ((1 << EXTENT_BITS) - 1),
+        );
         // Beyond the ids there are, or the bytes that a file can have, sums would turn over.
         let ids = |shift: u32| base <= limits::OBJECT_IDS >> shift;
         let known = match level {
-            0 => aspect == 0 && (base != 0 || extent == 0) && ids(0) && extent <= i64::MAX as u64 / limits::JOURNAL_EXTENT,
+            0 => {
+                aspect == 0
+                    && (base != 0 || extent == 0)
+                    && ids(0)
+                    && extent <= i64::MAX as u64 / limits::JOURNAL_EXTENT
+            }
             1 => aspect <= 2 && extent == 0 && ids(Level::Object.shift()),
             2 => aspect <= 2 && extent == 0 && ids(Level::Group.shift()),
             3 => aspect <= 2 && extent == 0 && ids(Level::Region.shift()),
@@ -165,6 +180,11 @@ pub fn extents(object: ObjectId, offset: u64, len: u64) -> impl Iterator<Item = 
     let last = offset.saturating_add(len.saturating_sub(1)) / size;
     let count = if len == 0 { 0 } else { last - first + 1 };
     let whole = count > limits::JOURNAL_EXTENTS_PER_MARK;
-    (0..if whole { 1 } else { count })
-        .map(move |i| if whole { MarkKey::object(Aspect::Content, object) } else { MarkKey::extent(object, first + i) })
+    (0..if whole { 1 } else { count }).map(move |i| {
+        if whole {
+            MarkKey::object(Aspect::Content, object)
+        } else {
+            MarkKey::extent(object, first + i)
+        }
+    })
 }

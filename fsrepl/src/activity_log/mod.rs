@@ -49,13 +49,16 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Limits {
-        Limits { slots: limits::JOURNAL_SLOTS }
+        Limits {
+            slots: limits::JOURNAL_SLOTS,
+        }
     }
 }
 
 impl Limits {
     fn slots(self) -> usize {
-        self.slots.clamp(limits::JOURNAL_SLOTS_MIN, limits::JOURNAL_SLOTS_MAX)
+        self.slots
+            .clamp(limits::JOURNAL_SLOTS_MIN, limits::JOURNAL_SLOTS_MAX)
     }
 }
 
@@ -137,7 +140,8 @@ impl ActivityLog {
     /// A new log in `dir` (the `.understudy` directory) in place of any old one. Everything is
     /// dirty until a peer has been brought in sync.
     pub fn create(dir: impl AsFd, limits: Limits) -> io::Result<ActivityLog> {
-        let (activity_log, log) = ActivityLog::prepare(limits.slots(), &DirtySet::everything(), Vec::new());
+        let (activity_log, log) =
+            ActivityLog::prepare(limits.slots(), &DirtySet::everything(), Vec::new());
         activity_log.install(&ring::DiskDirectory(dir), log)
     }
 
@@ -159,7 +163,9 @@ impl ActivityLog {
         self.announced.store(floor.0, SeqCst);
         if written.is_err() {
             // It may be on the disk all the same: no mark from before counts. The next one is written with these.
-            Aspect::ALL.into_iter().for_each(|aspect| core.set.restore(MarkKey::all(aspect), &mut &self.index));
+            Aspect::ALL
+                .into_iter()
+                .for_each(|aspect| core.set.restore(MarkKey::all(aspect), &mut &self.index));
         }
         written
     }
@@ -178,9 +184,13 @@ impl ActivityLog {
         ActivityLog::open_in(&ring::DiskDirectory(dir), limits)
     }
 
-    fn open_in(place: &impl ring::LogDirectory, limits: Limits) -> io::Result<(ActivityLog, Recovered)> {
+    fn open_in(
+        place: &impl ring::LogDirectory,
+        limits: Limits,
+    ) -> io::Result<(ActivityLog, Recovered)> {
         let recovered = Recovered::from_loaded(ring::load(place));
-        let (activity_log, log) = ActivityLog::prepare(limits.slots(), &recovered.dirty, recovered.note.clone());
+        let (activity_log, log) =
+            ActivityLog::prepare(limits.slots(), &recovered.dirty, recovered.note.clone());
         Ok((activity_log.install(place, log)?, recovered))
     }
 
@@ -231,7 +241,11 @@ impl ActivityLog {
 
     /// An operation begins. Take this before its first mark.
     pub fn begin(&self) -> LoggedOp<'_> {
-        LoggedOp { activity_log: self, epoch: self.flight.enter(), seq: 0 }
+        LoggedOp {
+            activity_log: self,
+            epoch: self.flight.enter(),
+            seq: 0,
+        }
     }
 
     /// The peer holds everything: resync has healed all marks, and operations travel. `at` is the
@@ -241,7 +255,9 @@ impl ActivityLog {
         let mut core = self.core.lock();
         core.in_sync = true;
         core.healed = true;
-        core.sealed.iter_mut().for_each(|s| s.bound = s.bound.max(at));
+        core.sealed
+            .iter_mut()
+            .for_each(|s| s.bound = s.bound.max(at));
     }
 
     /// Whether further checkpoints would clear something even if nothing is written any more.
@@ -291,11 +307,15 @@ impl ActivityLog {
             return Ok(());
         }
         while core.sealed.front().is_some_and(|s| s.bound <= stable) {
-            let Some(sealed) = core.sealed.pop_front() else { break };
+            let Some(sealed) = core.sealed.pop_front() else {
+                break;
+            };
             core.behind = Some(sealed.epoch);
             core.floor = core.floor.max(sealed.floor);
         }
-        let Some(behind) = core.behind else { return Ok(()) };
+        let Some(behind) = core.behind else {
+            return Ok(());
+        };
         let idle = self.flight.now().saturating_sub(limits::JOURNAL_IDLE_CUTS);
         core.set.clear(behind, idle, &mut &self.index);
         self.settle(core)
@@ -310,9 +330,15 @@ impl ActivityLog {
 
     /// Notes the bound of the epoch that is over, when it can be known.
     fn seal(&self, core: &mut Core) {
-        let Some((epoch, floor)) = core.cutting else { return };
+        let Some((epoch, floor)) = core.cutting else {
+            return;
+        };
         if let Some(bound) = self.flight.bound(epoch) {
-            core.sealed.push_back(Sealed { epoch, bound, floor });
+            core.sealed.push_back(Sealed {
+                epoch,
+                bound,
+                floor,
+            });
             core.cutting = None;
         }
     }
@@ -330,10 +356,17 @@ impl ActivityLog {
         self.index.clear();
         self.announced.store(u64::MAX, SeqCst);
         if !self.flight.is_quiet() {
-            return Err(io::Error::new(io::ErrorKind::ResourceBusy, "operations are under way"));
+            return Err(io::Error::new(
+                io::ErrorKind::ResourceBusy,
+                "operations are under way",
+            ));
         }
         let equal = core.in_sync && !self.flight.is_lossy() && self.flight.highest() <= stable;
-        let (floor, ending) = if equal { (core.floor.max(birth), Ending::Clean) } else { (core.floor, Ending::Kept) };
+        let (floor, ending) = if equal {
+            (core.floor.max(birth), Ending::Clean)
+        } else {
+            (core.floor, Ending::Kept)
+        };
         self.log.lock().append(&[], floor, ending)?;
         if equal {
             core.set.reset();
@@ -380,7 +413,11 @@ impl ActivityLog {
         let mut need = 0;
         for key in keys.filter(|key| !op.is_young(key.objects().0)) {
             core.set.calm();
-            need = core.set.mark(key, op.epoch, None, &mut &self.index).ticket.max(need);
+            need = core
+                .set
+                .mark(key, op.epoch, None, &mut &self.index)
+                .ticket
+                .max(need);
         }
         self.wait_for(core, need)
     }
@@ -397,7 +434,9 @@ impl ActivityLog {
         let mut need = 0;
         for key in cold {
             self.cold.fetch_add(1, SeqCst);
-            let behind = core.behind.filter(|_| core.in_sync && !self.flight.is_lossy());
+            let behind = core
+                .behind
+                .filter(|_| core.in_sync && !self.flight.is_lossy());
             let marked = core.set.mark(key, epoch, behind, &mut &self.index);
             self.offer(&core, marked);
             need = marked.ticket.max(need);
@@ -445,7 +484,9 @@ impl ActivityLog {
     fn flush(&self, core: &mut MutexGuard<'_, Core>) -> io::Result<()> {
         let (changes, floor) = (core.set.drain(CHANGES * limits::JOURNAL_BATCH), core.floor);
         core.flushing = true;
-        let result = MutexGuard::unlocked(core, || self.log.lock().append(&changes, floor, Ending::Open));
+        let result = MutexGuard::unlocked(core, || {
+            self.log.lock().append(&changes, floor, Ending::Open)
+        });
         core.flushing = false;
         self.flushed.notify_all();
         if let Err(error) = result {
@@ -503,7 +544,8 @@ impl LoggedOp<'_> {
         if self.is_young(object) {
             return Ok(());
         }
-        self.activity_log.mark(key::extents(object, offset, len), self.epoch)
+        self.activity_log
+            .mark(key::extents(object, offset, len), self.epoch)
     }
 
     /// Names in a directory are about to change.
@@ -518,14 +560,18 @@ impl LoggedOp<'_> {
 
     /// What these keys name may differ from now on: one flush for all of them.
     pub fn mark_keys(&self, keys: impl Iterator<Item = MarkKey>) -> io::Result<()> {
-        self.activity_log.mark(keys.filter(|key| !self.is_young(key.objects().0)), self.epoch)
+        self.activity_log.mark(
+            keys.filter(|key| !self.is_young(key.objects().0)),
+            self.epoch,
+        )
     }
 
     fn mark_object(&self, aspect: Aspect, object: ObjectId) -> io::Result<()> {
         if self.is_young(object) {
             return Ok(());
         }
-        self.activity_log.mark(std::iter::once(MarkKey::object(aspect, object)), self.epoch)
+        self.activity_log
+            .mark(std::iter::once(MarkKey::object(aspect, object)), self.epoch)
     }
 
     fn is_young(&self, object: ObjectId) -> bool {

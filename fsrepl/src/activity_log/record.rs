@@ -36,7 +36,10 @@ pub struct LogStamp([u8; 32]);
 impl LogStamp {
     /// The seal of the log with this id.
     pub fn of(log: uuid::Uuid) -> LogStamp {
-        LogStamp(blake3::derive_key("understudy dirty log records 1", log.as_bytes()))
+        LogStamp(blake3::derive_key(
+            "understudy dirty log records 1",
+            log.as_bytes(),
+        ))
     }
 
     /// The seal of superblocks, which name the log.
@@ -46,7 +49,10 @@ impl LogStamp {
 
     fn digest(&self, position: u64, sector: usize, bytes: &[u8]) -> [u8; 8] {
         let mut hasher = blake3::Hasher::new_keyed(&self.0);
-        hasher.update(bytes).update(&position.to_le_bytes()).update(&[sector as u8]);
+        hasher
+            .update(bytes)
+            .update(&position.to_le_bytes())
+            .update(&[sector as u8]);
         let mut short = [0; 8];
         short.copy_from_slice(&hasher.finalize().as_bytes()[..8]);
         short
@@ -74,7 +80,11 @@ impl LogStamp {
             data[i * SECTOR_DATA..][..SECTOR_DATA].copy_from_slice(&bytes[..SECTOR_DATA]);
             numbers[i] = u64_at(bytes, SECTOR_DATA);
         }
-        if numbers.iter().all(|number| *number == numbers[0]) { Opened::Whole(numbers[0], data) } else { Opened::Torn(numbers) }
+        if numbers.iter().all(|number| *number == numbers[0]) {
+            Opened::Whole(numbers[0], data)
+        } else {
+            Opened::Torn(numbers)
+        }
     }
 }
 
@@ -158,20 +168,29 @@ impl RingRecord {
             put(&mut data, at, &key.base.to_le_bytes());
             put(&mut data, at, &key.tail.to_le_bytes());
         }
-        seal.close(self.number % ring, self.number | u64::from(self.attempt) << NUMBER_BITS, &data)
+        seal.close(
+            self.number % ring,
+            self.number | u64::from(self.attempt) << NUMBER_BITS,
+            &data,
+        )
     }
 
     fn decode(stamp: u64, data: &[u8; DATA], slots: usize) -> Option<RingRecord> {
         let flags = u32_at(data, 24);
         let (changes, from, context) = (u32_at(data, 28), u32_at(data, 32), u32_at(data, 36));
-        let fits = changes as usize <= CHANGES && context as usize <= CONTEXT && from as usize + context as usize <= slots;
+        let fits = changes as usize <= CHANGES
+            && context as usize <= CONTEXT
+            && from as usize + context as usize <= slots;
         if !fits {
             return None;
         }
         let key = |at| MarkKey::checked(u64_at(data, at), u64_at(data, at + 8));
         let change = |i| {
             let at = HEADER + i * 20;
-            let change = SlotChange { slot: u32_at(data, at), key: key(at + 4)? };
+            let change = SlotChange {
+                slot: u32_at(data, at),
+                key: key(at + 4)?,
+            };
             ((change.slot as usize) < slots).then_some(change)
         };
         let after = HEADER + changes as usize * 20;
@@ -186,7 +205,9 @@ impl RingRecord {
             reset: flags & FLAG_RESET != 0,
             changes: (0..changes as usize).map(change).collect::<Option<_>>()?,
             from,
-            context: (0..context as usize).map(|i| key(after + i * 16)).collect::<Option<_>>()?,
+            context: (0..context as usize)
+                .map(|i| key(after + i * 16))
+                .collect::<Option<_>>()?,
         })
     }
 }
@@ -224,7 +245,9 @@ impl Superblock {
 
     /// Reads one copy.
     pub fn decode(block: &Block, copy: u64) -> Option<Superblock> {
-        let Opened::Whole(number, data) = LogStamp::superblock().open(copy, block) else { return None };
+        let Opened::Whole(number, data) = LogStamp::superblock().open(copy, block) else {
+            return None;
+        };
         let (slots, ring) = (u32_at(&data[..], 24), u32_at(&data[..], 28));
         let note = u32_at(&data[..], 32) as usize;
         let known = u64_at(&data[..], 0) == MAGIC
@@ -300,7 +323,10 @@ pub fn rebuild(blocks: &[Block], seal: &LogStamp, slots: usize) -> Result<Rebuil
     let mut torn = Vec::new();
     for (i, block) in blocks.iter().enumerate() {
         match seal.open(i as u64, block) {
-            Opened::Whole(stamp, data) => records[i] = Some(RingRecord::decode(stamp, &data, slots).ok_or(MarksLost::Records)?),
+            Opened::Whole(stamp, data) => {
+                records[i] =
+                    Some(RingRecord::decode(stamp, &data, slots).ok_or(MarksLost::Records)?)
+            }
             Opened::Torn(stamps) => {
                 let numbers = stamps.map(|stamp| stamp & NUMBER);
                 let high = numbers.into_iter().max().unwrap_or(0);
@@ -313,30 +339,49 @@ pub fn rebuild(blocks: &[Block], seal: &LogStamp, slots: usize) -> Result<Rebuil
             Opened::Damaged => return Err(MarksLost::Records),
         }
     }
-    let last = records.iter().flatten().max_by_key(|r| r.number).ok_or(MarksLost::Records)?;
+    let last = records
+        .iter()
+        .flatten()
+        .max_by_key(|r| r.number)
+        .ok_or(MarksLost::Records)?;
     let (newest, first) = (last.number, last.first);
     if first > newest || newest - first >= limits::JOURNAL_BATCH as u64 || newest + 1 < 2 * ring {
         return Err(MarksLost::Records);
     }
     // Torn are blocks of the newest write, or of the one after it if none of its blocks is whole.
-    if torn.iter().any(|n| *n < first || *n >= first + 2 * limits::JOURNAL_BATCH as u64) {
+    if torn
+        .iter()
+        .any(|n| *n < first || *n >= first + 2 * limits::JOURNAL_BATCH as u64)
+    {
         return Err(MarksLost::Records);
     }
-    let record = |number: u64| records[(number % ring) as usize].as_ref().filter(|r| r.number == number);
+    let record = |number: u64| {
+        records[(number % ring) as usize]
+            .as_ref()
+            .filter(|r| r.number == number)
+    };
     let oldest = newest + 1 - ring;
     if (oldest..first).any(|n| record(n).is_none() && !torn.contains(&(n + ring))) {
         return Err(MarksLost::Records);
     }
     // What an earlier attempt left of the same write does not go together with what this one adds.
     let part = |number: u64| record(number).is_some_and(|r| r.attempt == last.attempt);
-    let end = (first..=newest).find(|n| !part(*n)).map_or(newest, |gap| gap - 1);
+    let end = (first..=newest)
+        .find(|n| !part(*n))
+        .map_or(newest, |gap| gap - 1);
     let start = end + 1 - 2 * turn(slots) as u64;
-    let run = (start..=end).map(|n| record(n).ok_or(MarksLost::Records)).collect::<Result<Vec<_>, _>>()?;
+    let run = (start..=end)
+        .map(|n| record(n).ok_or(MarksLost::Records))
+        .collect::<Result<Vec<_>, _>>()?;
     Ok(replay(&run, slots, end == newest && torn.is_empty()))
 }
 
 fn replay(run: &[&RingRecord], slots: usize, whole: bool) -> Rebuilt {
-    let mut state = Rebuilt { slots: vec![MarkKey::FREE; slots], floor: ObjectId(0), clean: false };
+    let mut state = Rebuilt {
+        slots: vec![MarkKey::FREE; slots],
+        floor: ObjectId(0),
+        clean: false,
+    };
     for record in run {
         if record.reset {
             state.slots.fill(MarkKey::FREE);

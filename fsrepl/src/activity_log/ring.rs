@@ -5,7 +5,9 @@
 //! ordinary fsync would flush what everybody else wrote to the same file system.
 
 use super::key::MarkKey;
-use super::record::{BLOCK, Block, CHANGES, CONTEXT, LogStamp, MarksLost, Rebuilt, RingRecord, Superblock};
+use super::record::{
+    BLOCK, Block, CHANGES, CONTEXT, LogStamp, MarksLost, Rebuilt, RingRecord, Superblock,
+};
 use super::record::{rebuild, ring_len};
 use super::set::SlotChange;
 use crate::id::ObjectId;
@@ -38,7 +40,9 @@ impl Disk for LogFile {
         if self.dsync {
             match write_at(&self.file, blocks, at, ReadWriteFlags::DSYNC) {
                 Err(Errno::OPNOTSUPP) => {
-                    tracing::warn!("no synchronous writes on this file system: the dirty log uses fdatasync");
+                    tracing::warn!(
+                        "no synchronous writes on this file system: the dirty log uses fdatasync"
+                    );
                     self.dsync = false;
                 }
                 done => return Ok(done?),
@@ -53,7 +57,12 @@ fn write_at(file: &OwnedFd, blocks: &[Block], at: u64, flags: ReadWriteFlags) ->
     let bytes = blocks.as_bytes();
     let mut done = 0;
     while done < bytes.len() {
-        match rustix::io::pwritev2(file, &[IoSlice::new(&bytes[done..])], at + done as u64, flags) {
+        match rustix::io::pwritev2(
+            file,
+            &[IoSlice::new(&bytes[done..])],
+            at + done as u64,
+            flags,
+        ) {
             Ok(0) => return Err(Errno::IO),
             Ok(n) => done += n,
             Err(Errno::INTR) => {}
@@ -101,13 +110,21 @@ impl<D: AsFd> LogDirectory for DiskDirectory<D> {
             return Err(MarksLost::Size);
         }
         let mut blocks = vec![Block::default(); size / BLOCK];
-        (&file).read_exact(blocks.as_mut_bytes()).map_err(|_| MarksLost::Unreadable)?;
+        (&file)
+            .read_exact(blocks.as_mut_bytes())
+            .map_err(|_| MarksLost::Unreadable)?;
         Ok(blocks)
     }
 
     fn create(&self, name: &str, blocks: &[Block]) -> io::Result<File> {
-        let flags = OFlags::CREATE | OFlags::TRUNC | OFlags::WRONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
-        let mut file = File::from(rustix::fs::openat(&self.0, name, flags, Mode::RUSR | Mode::WUSR)?);
+        let flags =
+            OFlags::CREATE | OFlags::TRUNC | OFlags::WRONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
+        let mut file = File::from(rustix::fs::openat(
+            &self.0,
+            name,
+            flags,
+            Mode::RUSR | Mode::WUSR,
+        )?);
         file.write_all(blocks.as_bytes())?;
         Ok(file)
     }
@@ -120,7 +137,9 @@ impl<D: AsFd> LogDirectory for DiskDirectory<D> {
         let flags = OFlags::WRONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
         let file = match rustix::fs::openat(&self.0, name, flags | OFlags::DIRECT, Mode::empty()) {
             Err(Errno::INVAL) => {
-                tracing::warn!("no direct writes on this file system: the dirty log goes through the page cache");
+                tracing::warn!(
+                    "no direct writes on this file system: the dirty log goes through the page cache"
+                );
                 rustix::fs::openat(&self.0, name, flags, Mode::empty())?
             }
             file => file?,
@@ -151,9 +170,18 @@ pub fn load(place: &impl LogDirectory) -> Result<(Superblock, Rebuilt), MarksLos
 
 /// The same for blocks in memory.
 pub fn parse(blocks: &[Block]) -> Result<(Superblock, Rebuilt), MarksLost> {
-    let (Some((a, rest)), true) = (blocks.split_first(), blocks.len() >= 3) else { return Err(MarksLost::Size) };
-    let copies = [Superblock::decode(a, 0), rest.last().and_then(|b| Superblock::decode(b, 1))];
-    let found = copies.into_iter().flatten().max_by_key(|s| s.number).ok_or(MarksLost::Superblocks)?;
+    let (Some((a, rest)), true) = (blocks.split_first(), blocks.len() >= 3) else {
+        return Err(MarksLost::Size);
+    };
+    let copies = [
+        Superblock::decode(a, 0),
+        rest.last().and_then(|b| Superblock::decode(b, 1)),
+    ];
+    let found = copies
+        .into_iter()
+        .flatten()
+        .max_by_key(|s| s.number)
+        .ok_or(MarksLost::Superblocks)?;
     let ring = &rest[..rest.len() - 1];
     if ring.len() != found.ring as usize {
         return Err(MarksLost::Size);
@@ -167,7 +195,14 @@ pub fn parse(blocks: &[Block]) -> Result<(Superblock, Rebuilt), MarksLost> {
 pub fn replace(place: &impl LogDirectory, log: &mut RingLog) -> io::Result<()> {
     let blocks = log.fill();
     let disk = match make(place, &blocks) {
-        Err(why) if matches!(why.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => write_over(place, &blocks, why)?,
+        Err(why)
+            if matches!(
+                why.kind(),
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+            ) =>
+        {
+            write_over(place, &blocks, why)?
+        }
         other => other?,
     };
     log.disk = Some(disk);
@@ -185,9 +220,16 @@ fn make(place: &impl LogDirectory, blocks: &[Block]) -> io::Result<Box<dyn Disk>
 
 /// On a full disk only the old log has room: a node must be able to return, or nobody makes any. A power cut in the middle
 /// leaves the old log, or what is taken for damage.
-fn write_over(place: &impl LogDirectory, blocks: &[Block], full: io::Error) -> io::Result<Box<dyn Disk>> {
+fn write_over(
+    place: &impl LogDirectory,
+    blocks: &[Block],
+    full: io::Error,
+) -> io::Result<Box<dyn Disk>> {
     place.remove(NEW)?;
-    if !place.read(NAME, blocks.len()).is_ok_and(|old| old.len() == blocks.len()) {
+    if !place
+        .read(NAME, blocks.len())
+        .is_ok_and(|old| old.len() == blocks.len())
+    {
         return Err(full);
     }
     tracing::warn!("the disk is full: the dirty log is written over the old one");
@@ -218,8 +260,23 @@ impl RingLog {
     pub fn new(image: Vec<MarkKey>, floor: ObjectId, note: Vec<u8>) -> RingLog {
         let log = uuid::Uuid::new_v4();
         let (slots, ring) = (image.len() as u32, ring_len(image.len()) as u32);
-        let superblock = Superblock { log, slots, ring, number: 1, note };
-        RingLog { disk: None, seal: LogStamp::of(log), superblock, image, floor, next: 1, attempt: 0, cursor: 0 }
+        let superblock = Superblock {
+            log,
+            slots,
+            ring,
+            number: 1,
+            note,
+        };
+        RingLog {
+            disk: None,
+            seal: LogStamp::of(log),
+            superblock,
+            image,
+            floor,
+            next: 1,
+            attempt: 0,
+            cursor: 0,
+        }
     }
 
     /// Every block of the log, in the order of the file: enough records to fill the ring.
@@ -245,34 +302,62 @@ impl RingLog {
 
     /// Makes the changes and the floor durable. After an error nothing counts as written, and the
     /// same changes must come first in the next attempt: it overwrites the same blocks.
-    pub fn append(&mut self, changes: &[SlotChange], floor: ObjectId, ending: Ending) -> io::Result<()> {
+    pub fn append(
+        &mut self,
+        changes: &[SlotChange],
+        floor: ObjectId,
+        ending: Ending,
+    ) -> io::Result<()> {
         let before = (self.next, self.cursor, self.floor);
-        let undo: Vec<_> = changes.iter().rev().map(|c| SlotChange { slot: c.slot, key: self.image[c.slot as usize] }).collect();
+        let undo: Vec<_> = changes
+            .iter()
+            .rev()
+            .map(|c| SlotChange {
+                slot: c.slot,
+                key: self.image[c.slot as usize],
+            })
+            .collect();
         let result = self.append_records(changes, floor, ending);
         if result.is_err() {
             (self.next, self.cursor, self.floor) = before;
             self.attempt = self.attempt.wrapping_add(1);
             // Of several changes of a slot the oldest content is the one to return to; all of them
             // recorded the same.
-            undo.iter().for_each(|c| self.image[c.slot as usize] = c.key);
+            undo.iter()
+                .for_each(|c| self.image[c.slot as usize] = c.key);
         } else if ending.frees_all() {
             self.image.fill(MarkKey::FREE);
         }
         result
     }
 
-    fn append_records(&mut self, changes: &[SlotChange], floor: ObjectId, ending: Ending) -> io::Result<()> {
-        assert!(changes.len() <= CHANGES * limits::JOURNAL_BATCH, "a write of more records than allowed");
+    fn append_records(
+        &mut self,
+        changes: &[SlotChange],
+        floor: ObjectId,
+        ending: Ending,
+    ) -> io::Result<()> {
+        assert!(
+            changes.len() <= CHANGES * limits::JOURNAL_BATCH,
+            "a write of more records than allowed"
+        );
         self.floor = floor;
         let (ring, first) = (u64::from(self.superblock.ring), self.next);
         let mut blocks = Vec::with_capacity(changes.len() / CHANGES + 1);
         let empty: [&[SlotChange]; 1] = [&[]];
-        let parts: Vec<&[SlotChange]> = if changes.is_empty() { empty.to_vec() } else { changes.chunks(CHANGES).collect() };
+        let parts: Vec<&[SlotChange]> = if changes.is_empty() {
+            empty.to_vec()
+        } else {
+            changes.chunks(CHANGES).collect()
+        };
         for part in parts {
             blocks.push(self.record(first, part, ending).encode(&self.seal, ring));
         }
         let until_end = (ring - first % ring).min(blocks.len() as u64) as usize;
-        let disk = self.disk.as_mut().expect("a log is written to after it was given a disk");
+        let disk = self
+            .disk
+            .as_mut()
+            .expect("a log is written to after it was given a disk");
         if until_end < blocks.len() {
             // Past the end of the ring: the later half first, so that a cut between leaves a gap
             // that recovery knows from a torn write.
@@ -282,9 +367,15 @@ impl RingLog {
     }
 
     fn record(&mut self, first: u64, changes: &[SlotChange], ending: Ending) -> RingRecord {
-        changes.iter().for_each(|c| self.image[c.slot as usize] = c.key);
+        changes
+            .iter()
+            .for_each(|c| self.image[c.slot as usize] = c.key);
         let reset = ending.frees_all();
-        let count = if reset { 0 } else { CONTEXT.min(self.image.len() - self.cursor) };
+        let count = if reset {
+            0
+        } else {
+            CONTEXT.min(self.image.len() - self.cursor)
+        };
         let record = RingRecord {
             number: self.next,
             attempt: self.attempt,
@@ -311,10 +402,17 @@ impl RingLog {
         if note.len() > limits::JOURNAL_NOTE {
             return Err(io::Error::from(io::ErrorKind::InvalidInput));
         }
-        let next = Superblock { note: note.to_vec(), number: self.superblock.number + 1, ..self.superblock.clone() };
+        let next = Superblock {
+            note: note.to_vec(),
+            number: self.superblock.number + 1,
+            ..self.superblock.clone()
+        };
         // Whatever becomes of the writing, its number is not used for another note.
         self.superblock.number = next.number;
-        let disk = self.disk.as_mut().expect("a log is written to after it was given a disk");
+        let disk = self
+            .disk
+            .as_mut()
+            .expect("a log is written to after it was given a disk");
         disk.write(0, &[next.encode(0)])?;
         disk.write(1 + u64::from(next.ring), &[next.encode(1)])?;
         self.superblock = next;

@@ -58,7 +58,12 @@ struct Slot {
     retiring: bool,
 }
 
-const EMPTY: Slot = Slot { key: MarkKey::FREE, last: 0, ticket: 0, retiring: false };
+const EMPTY: Slot = Slot {
+    key: MarkKey::FREE,
+    last: 0,
+    ticket: 0,
+    retiring: false,
+};
 
 /// The table.
 pub struct Set {
@@ -107,7 +112,13 @@ impl Set {
 
     /// Finds or makes the mark that an operation of `epoch` needs for `key`; the operation may go on
     /// when its change is written. Slots not used after `behind` may be taken; `None` while nothing may.
-    pub fn mark(&mut self, key: MarkKey, epoch: Epoch, behind: Option<Epoch>, hot: &mut impl Hot) -> Marked {
+    pub fn mark(
+        &mut self,
+        key: MarkKey,
+        epoch: Epoch,
+        behind: Option<Epoch>,
+        hot: &mut impl Hot,
+    ) -> Marked {
         let mut key = key;
         let mut counted = false;
         loop {
@@ -134,12 +145,21 @@ impl Set {
     fn touch(&mut self, slot: u32, epoch: Epoch) -> Marked {
         let slot = &mut self.slots[slot as usize];
         slot.last = slot.last.max(epoch);
-        Marked { key: slot.key, ticket: slot.ticket, last: slot.last }
+        Marked {
+            key: slot.key,
+            ticket: slot.ticket,
+            last: slot.last,
+        }
     }
 
     fn covering(&self, key: MarkKey) -> Option<u32> {
-        let above = Level::COARSER.iter().filter(|l| **l > key.level()).map(|l| key.at(*l));
-        std::iter::once(key).chain(above).find_map(|k| self.at.get(&k).copied())
+        let above = Level::COARSER
+            .iter()
+            .filter(|l| **l > key.level())
+            .map(|l| key.at(*l));
+        std::iter::once(key)
+            .chain(above)
+            .find_map(|k| self.at.get(&k).copied())
     }
 
     /// A mark on its way out is still on disk: it can stand for itself again at no cost.
@@ -152,7 +172,12 @@ impl Set {
 
     fn place(&mut self, slot: u32, key: MarkKey, epoch: Epoch) {
         let ticket = self.change(slot, key);
-        self.slots[slot as usize] = Slot { key, last: epoch, ticket, retiring: false };
+        self.slots[slot as usize] = Slot {
+            key,
+            last: epoch,
+            ticket,
+            retiring: false,
+        };
         self.at.insert(key, slot);
     }
 
@@ -206,7 +231,10 @@ impl Set {
             return key;
         }
         let mut wide = key;
-        for (level, enough) in [(Level::Group, limits::JOURNAL_STORM_GROUP), (Level::Region, limits::JOURNAL_STORM_REGION)] {
+        for (level, enough) in [
+            (Level::Group, limits::JOURNAL_STORM_GROUP),
+            (Level::Region, limits::JOURNAL_STORM_REGION),
+        ] {
             let count = self.recent.entry(key.at(level)).or_default();
             *count += 1;
             if *count < enough {
@@ -220,8 +248,13 @@ impl Set {
     /// One who goes through many files in the order of their making will need the next ones' marks, too: one flush is enough
     /// for several. Only their first extents, so that little is read in vain where it ends; and only where there is room.
     fn mark_ahead(&mut self, key: MarkKey, epoch: Epoch) {
-        let Some(object) = key.first_extent() else { return };
-        let follows = object.0.checked_sub(self.walk.0.0).is_some_and(|steps| (1..=limits::JOURNAL_WALK_STEP).contains(&steps));
+        let Some(object) = key.first_extent() else {
+            return;
+        };
+        let follows = object
+            .0
+            .checked_sub(self.walk.0.0)
+            .is_some_and(|steps| (1..=limits::JOURNAL_WALK_STEP).contains(&steps));
         self.walk = (object, if follows { self.walk.1 + 1 } else { 0 });
         if self.cold <= limits::JOURNAL_STORM_AFTER {
             return;
@@ -241,7 +274,10 @@ impl Set {
         let met = self.met.entry(first).or_default();
         *met += 1;
         if *met == limits::JOURNAL_NEIGHBOURS_AFTER {
-            self.mark_first_extents(first.max(ObjectId::ROOT.0)..=first.saturating_add(limits::JOURNAL_NEIGHBOURS - 1), epoch);
+            self.mark_first_extents(
+                first.max(ObjectId::ROOT.0)..=first.saturating_add(limits::JOURNAL_NEIGHBOURS - 1),
+                epoch,
+            );
         }
     }
 
@@ -284,7 +320,10 @@ impl Set {
         for (i, slot) in self.slots.iter().enumerate() {
             // The level itself counts too, so that a retiring twin is folded in.
             if !slot.key.is_free() && slot.key.level() <= level {
-                families.entry(slot.key.at(level)).or_default().push(i as u32);
+                families
+                    .entry(slot.key.at(level))
+                    .or_default()
+                    .push(i as u32);
             }
         }
         families
@@ -297,13 +336,26 @@ impl Set {
             last = last.max(member.last).max(hot.take(member.key).unwrap_or(0));
         }
         // Cover first, free afterwards: the order on disk is this order.
-        let keep = self.at.get(&parent).or_else(|| self.retiring.get(&parent)).copied();
+        let keep = self
+            .at
+            .get(&parent)
+            .or_else(|| self.retiring.get(&parent))
+            .copied();
         let keep = keep.unwrap_or(members[0]);
         let old = self.slots[keep as usize];
         self.at.remove(&old.key);
         self.retiring.remove(&old.key);
-        let ticket = if old.key == parent { old.ticket } else { self.change(keep, parent) };
-        self.slots[keep as usize] = Slot { key: parent, last, ticket, retiring: false };
+        let ticket = if old.key == parent {
+            old.ticket
+        } else {
+            self.change(keep, parent)
+        };
+        self.slots[keep as usize] = Slot {
+            key: parent,
+            last,
+            ticket,
+            retiring: false,
+        };
         self.at.insert(parent, keep);
         for slot in members.iter().filter(|s| **s != keep) {
             self.release(*slot);
@@ -316,7 +368,8 @@ impl Set {
     pub fn retire(&mut self, epoch: Epoch, all: bool, hot: &mut impl Hot) {
         for i in 0..self.slots.len() {
             let Slot { key, retiring, .. } = self.slots[i];
-            let coarse = key.level() > Level::Object || (key.level() == Level::Object && key.aspect() == Aspect::Content);
+            let coarse = key.level() > Level::Object
+                || (key.level() == Level::Object && key.aspect() == Aspect::Content);
             if key.is_free() || retiring || !(coarse || all) {
                 continue;
             }
@@ -378,7 +431,11 @@ impl Set {
     /// Empties the table without a change: the caller records that all slots are free.
     pub fn reset(&mut self) {
         let (made, coarsenings) = (self.made, self.coarsenings);
-        *self = Set { made, coarsenings, ..Set::new(self.slots.len()) };
+        *self = Set {
+            made,
+            coarsenings,
+            ..Set::new(self.slots.len())
+        };
     }
 
     /// The content of all slots.
@@ -388,7 +445,9 @@ impl Set {
 
     /// The marks that new operations may lean on, with their last uses.
     pub fn marks(&self) -> impl Iterator<Item = (MarkKey, Epoch)> + '_ {
-        self.at.iter().map(|(key, slot)| (*key, self.slots[*slot as usize].last))
+        self.at
+            .iter()
+            .map(|(key, slot)| (*key, self.slots[*slot as usize].last))
     }
 
     /// Slots in use.
@@ -413,7 +472,10 @@ pub struct DirtySet {
 impl DirtySet {
     /// The set of these marks; empty slots are skipped.
     pub fn new(keys: impl IntoIterator<Item = MarkKey>, birth_floor: ObjectId) -> DirtySet {
-        DirtySet { keys: keys.into_iter().filter(|k| !k.is_free()).collect(), birth_floor }
+        DirtySet {
+            keys: keys.into_iter().filter(|k| !k.is_free()).collect(),
+            birth_floor,
+        }
     }
 
     pub fn everything() -> DirtySet {
@@ -422,7 +484,10 @@ impl DirtySet {
 
     /// Everything that either of the two names.
     pub fn union(&self, other: &DirtySet) -> DirtySet {
-        DirtySet::new(self.keys().chain(other.keys()), self.birth_floor.min(other.birth_floor))
+        DirtySet::new(
+            self.keys().chain(other.keys()),
+            self.birth_floor.min(other.birth_floor),
+        )
     }
 
     /// The same marks, with objects above `floor` dirty by definition if that is more of them.
@@ -437,16 +502,26 @@ impl DirtySet {
     }
 
     /// The marks of the peer. A mark of a kind that is not known counts as everything.
-    pub fn from_wire(keys: impl IntoIterator<Item = (u64, u64)>, birth_floor: ObjectId) -> DirtySet {
-        let keys: Option<Vec<MarkKey>> = keys.into_iter().map(|(base, tail)| MarkKey::checked(base, tail)).collect();
-        keys.map_or_else(DirtySet::everything, |keys| DirtySet::new(keys, birth_floor))
+    pub fn from_wire(
+        keys: impl IntoIterator<Item = (u64, u64)>,
+        birth_floor: ObjectId,
+    ) -> DirtySet {
+        let keys: Option<Vec<MarkKey>> = keys
+            .into_iter()
+            .map(|(base, tail)| MarkKey::checked(base, tail))
+            .collect();
+        keys.map_or_else(DirtySet::everything, |keys| {
+            DirtySet::new(keys, birth_floor)
+        })
     }
 
     /// Whether one mark is contained, itself or in a coarser one.
     pub fn covers(&self, key: MarkKey) -> bool {
         key.objects().0 > self.birth_floor
             || self.keys.contains(&key)
-            || Level::COARSER.iter().any(|l| *l > key.level() && self.keys.contains(&key.at(*l)))
+            || Level::COARSER
+                .iter()
+                .any(|l| *l > key.level() && self.keys.contains(&key.at(*l)))
     }
 
     /// Whether nothing is marked (objects above the floor aside).
@@ -456,7 +531,9 @@ impl DirtySet {
 
     /// Whether any object may differ in any aspect.
     pub fn is_everything(&self) -> bool {
-        Aspect::ALL.iter().all(|a| self.keys.contains(&MarkKey::all(*a)))
+        Aspect::ALL
+            .iter()
+            .all(|a| self.keys.contains(&MarkKey::all(*a)))
     }
 
     /// The marks, coarse ones and fine ones below them alike, in no order.

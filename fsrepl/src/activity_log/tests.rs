@@ -32,7 +32,9 @@ impl Disk for Recorder {
     fn write(&mut self, first: u64, blocks: &[Block]) -> io::Result<()> {
         let mut tape = self.0.lock();
         if tape.slow {
-            MutexGuard::unlocked(&mut tape, || std::thread::sleep(std::time::Duration::from_millis(2)));
+            MutexGuard::unlocked(&mut tape, || {
+                std::thread::sleep(std::time::Duration::from_millis(2))
+            });
         }
         if tape.fails_from.is_some_and(|n| tape.writes.len() >= n) {
             return Err(io::Error::from(io::ErrorKind::StorageFull));
@@ -49,7 +51,11 @@ impl Recorder {
 
     /// Blocks of one write; 0 behind the last.
     fn blocks(&self, write: usize) -> usize {
-        self.0.lock().writes.get(write).map_or(0, |(_, blocks)| blocks.len())
+        self.0
+            .lock()
+            .writes
+            .get(write)
+            .map_or(0, |(_, blocks)| blocks.len())
     }
 
     /// The device after `whole` writes, and of the next one those sectors for which `kept` says so.

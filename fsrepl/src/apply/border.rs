@@ -32,8 +32,7 @@ use std::sync::atomic::Ordering::SeqCst;
 type MovingName<'a> = (ObjectId, &'a OsStr);
 
 /// Told to the operator when a tree or a large file crosses.
-const LET_GO: &str =
-    "something large that was excluded got a name that is not, or the other way round: the secondary is brought up to date";
+const LET_GO: &str = "something large that was excluded got a name that is not, or the other way round: the secondary is brought up to date";
 
 /// What a rename changes of what is excluded.
 pub(super) struct Crossing {
@@ -80,18 +79,27 @@ impl Volume {
                 return;
             }
             // It may be getting another name at this moment.
-            objects.table.set_local_if(id, || objects.outside.crossed() == crossed);
+            objects
+                .table
+                .set_local_if(id, || objects.outside.crossed() == crossed);
         }
     }
 
     fn is_only_outside(&self, id: ObjectId) -> bool {
         credentials::as_root();
-        let stat = self.objects.any_fd(id).and_then(|fd| rustix::fs::statat(&*fd, c"", AtFlags::EMPTY_PATH));
+        let stat = self
+            .objects
+            .any_fd(id)
+            .and_then(|fd| rustix::fs::statat(&*fd, c"", AtFlags::EMPTY_PATH));
         let Ok(stat) = stat else { return false };
         let excluded = |(dir, name): &(ObjectId, std::ffi::OsString)| {
-            let Ok(live) = self.objects.live(*dir) else { return false };
-            let found = cstr(name).and_then(|path| rustix::fs::statat(&*live, &*path, AtFlags::SYMLINK_NOFOLLOW));
-            found.is_ok_and(|found| found.st_ino == stat.st_ino) && self.name_stays(*dir, live.as_fd(), name)
+            let Ok(live) = self.objects.live(*dir) else {
+                return false;
+            };
+            let found = cstr(name)
+                .and_then(|path| rustix::fs::statat(&*live, &*path, AtFlags::SYMLINK_NOFOLLOW));
+            found.is_ok_and(|found| found.st_ino == stat.st_ino)
+                && self.name_stays(*dir, live.as_fd(), name)
         };
         let known = self.objects.outside.of(id);
         stat.st_nlink > 0
@@ -109,8 +117,15 @@ impl Volume {
     /// the secondary has them, and what it has of them may be old.
     pub(crate) fn arrived(&self, found: &[(ObjectId, Kind)]) -> Sys<()> {
         let keys = found.iter().flat_map(|(id, kind)| {
-            let inside = if *kind == Kind::Directory { Aspect::Entries } else { Aspect::Content };
-            [MarkKey::object(inside, *id), MarkKey::object(Aspect::Attrs, *id)]
+            let inside = if *kind == Kind::Directory {
+                Aspect::Entries
+            } else {
+                Aspect::Content
+            };
+            [
+                MarkKey::object(inside, *id),
+                MarkKey::object(Aspect::Attrs, *id),
+            ]
         });
         let tracked = self.track();
         tracked.keys(&keys.collect::<Vec<_>>())?;
@@ -128,22 +143,51 @@ impl Volume {
     pub(super) fn weigh(&self, id: ObjectId) -> Sys<(Vec<MarkKey>, bool)> {
         let stat = self.objects.stat(id)?;
         let streams = self.ongoing.nameless.load(SeqCst);
-        let keys = vec![MarkKey::object(Aspect::Content, id), MarkKey::object(Aspect::Attrs, id)];
-        Ok((keys, !streams || Kind::of(stat.st_mode) == Kind::File && stat.st_size as u64 > CROSSING_BYTES))
+        let keys = vec![
+            MarkKey::object(Aspect::Content, id),
+            MarkKey::object(Aspect::Attrs, id),
+        ];
+        Ok((
+            keys,
+            !streams
+                || Kind::of(stat.st_mode) == Kind::File && stat.st_size as u64 > CROSSING_BYTES,
+        ))
     }
 
     /// How a rename crosses the border; none if it does not. The caller holds the locks.
-    pub(super) fn crossing(&self, from: MovingName<'_>, to: MovingName<'_>, moved: &Found, other: Option<&Found>) -> Sys<Option<Crossing>> {
+    pub(super) fn crossing(
+        &self,
+        from: MovingName<'_>,
+        to: MovingName<'_>,
+        moved: &Found,
+        other: Option<&Found>,
+    ) -> Sys<Option<Crossing>> {
         if !self.has_border() {
             return Ok(None);
         }
         // What lies in a directory that came in, and that no resync has reached since, is still taken for excluded.
         let hidden = |found: &Found| self.objects.table.is_local(found.0);
-        let out = (self.is_outside(from)? || hidden(moved), self.is_outside(to)? || other.is_some_and(hidden));
-        let mut crossing = Crossing { out, resync: false, keys: Vec::new(), trees: Vec::new() };
-        let path = |(dir, name): MovingName<'_>| -> Sys<PathBuf> { Ok(self.exclude.path_of(self.objects.live(dir)?.as_fd()).join(name)) };
+        let out = (
+            self.is_outside(from)? || hidden(moved),
+            self.is_outside(to)? || other.is_some_and(hidden),
+        );
+        let mut crossing = Crossing {
+            out,
+            resync: false,
+            keys: Vec::new(),
+            trees: Vec::new(),
+        };
+        let path = |(dir, name): MovingName<'_>| -> Sys<PathBuf> {
+            Ok(self
+                .exclude
+                .path_of(self.objects.live(dir)?.as_fd())
+                .join(name))
+        };
         let (old, new) = (path(from)?, path(to)?);
-        let both = [Some((moved, &old, &new, out)), other.map(|other| (other, &new, &old, (out.1, out.0)))];
+        let both = [
+            Some((moved, &old, &new, out)),
+            other.map(|other| (other, &new, &old, (out.1, out.0))),
+        ];
         for (found, was, is, out) in both.into_iter().flatten() {
             match out {
                 (true, true) => {}
@@ -165,7 +209,9 @@ impl Volume {
                 }
                 (true, false) => {
                     crossing.resync = true;
-                    crossing.keys.push(MarkKey::object(Aspect::Entries, found.0));
+                    crossing
+                        .keys
+                        .push(MarkKey::object(Aspect::Entries, found.0));
                 }
                 (false, true) => {
                     crossing.resync = true;
@@ -185,13 +231,18 @@ impl Volume {
             let mut differs = false;
             for entry in read_directory(&live)? {
                 let (was, is) = (was.join(&entry.name), is.join(&entry.name));
-                let out = (self.exclude.covers_path(&was), self.exclude.covers_path(&is));
+                let out = (
+                    self.exclude.covers_path(&was),
+                    self.exclude.covers_path(&is),
+                );
                 differs |= out.0 != out.1;
                 if out != (false, false) || self.exclude.alike(&was, &is) {
                     continue;
                 }
                 let path = cstr(&entry.name)?;
-                let Ok(stat) = rustix::fs::statat(&*live, &*path, AtFlags::SYMLINK_NOFOLLOW) else { continue };
+                let Ok(stat) = rustix::fs::statat(&*live, &*path, AtFlags::SYMLINK_NOFOLLOW) else {
+                    continue;
+                };
                 if Kind::of(stat.st_mode) == Kind::Directory {
                     left.push((self.identify(dir, &live, &entry.name, &path)?.0, was, is));
                 }
@@ -214,10 +265,18 @@ impl Volume {
         ended: Done,
     ) -> Seq {
         let exchanged = replaced.filter(|_| body.flags & libc::RENAME_EXCHANGE != 0);
-        let time = self.send_dir_time(crossing.out.0, from.id, from).max(self.send_dir_time(crossing.out.1, to.id, to));
+        let time = self
+            .send_dir_time(crossing.out.0, from.id, from)
+            .max(self.send_dir_time(crossing.out.1, to.id, to));
         let seq = if crossing.resync {
-            let inside = [(!crossing.out.1).then_some(moved), exchanged.filter(|_| !crossing.out.0)];
-            inside.into_iter().flatten().for_each(|(id, _)| self.now_inside(*id));
+            let inside = [
+                (!crossing.out.1).then_some(moved),
+                exchanged.filter(|_| !crossing.out.0),
+            ];
+            inside
+                .into_iter()
+                .flatten()
+                .for_each(|(id, _)| self.now_inside(*id));
             self.leave_to_resync(ended)
         } else {
             match (crossing.out, exchanged) {
@@ -227,13 +286,20 @@ impl Volume {
                 _ => self.send(true, ended, |_| None),
             }
         };
-        let (old, new) = (OsStr::from_bytes(&body.from.name), OsStr::from_bytes(&body.to.name));
+        let (old, new) = (
+            OsStr::from_bytes(&body.from.name),
+            OsStr::from_bytes(&body.to.name),
+        );
         if crossing.out.0 {
             self.objects.outside.lost(moved.0, from.id, old);
-            exchanged.into_iter().for_each(|other| self.met_outside(other, (from.id, old)));
+            exchanged
+                .into_iter()
+                .for_each(|other| self.met_outside(other, (from.id, old)));
         }
         if crossing.out.1 {
-            replaced.into_iter().for_each(|(id, _)| self.objects.outside.lost(*id, to.id, new));
+            replaced
+                .into_iter()
+                .for_each(|(id, _)| self.objects.outside.lost(*id, to.id, new));
             self.met_outside(moved, (to.id, new));
         }
         seq.max(time)
@@ -263,7 +329,9 @@ impl Volume {
         credentials::as_root();
         let mut left = crossing.trees.clone();
         while let Some(dir) = left.pop() {
-            let Ok(live) = self.objects.live(dir) else { continue };
+            let Ok(live) = self.objects.live(dir) else {
+                continue;
+            };
             let entries = {
                 // What is being made in it has its number, or will get it by the new name.
                 let _held = self.objects.locks.one(dir);
@@ -271,8 +339,12 @@ impl Volume {
             };
             for entry in entries {
                 // Whoever is not in memory is met under the new name first.
-                let Some(id) = self.objects.table.met(entry.inode) else { continue };
-                let Ok(stat) = self.objects.stat(id) else { continue };
+                let Some(id) = self.objects.table.met(entry.inode) else {
+                    continue;
+                };
+                let Ok(stat) = self.objects.stat(id) else {
+                    continue;
+                };
                 if self.name_stays(dir, live.as_fd(), &entry.name) {
                     self.met_outside(&(id, stat), (dir, &entry.name));
                 }
@@ -288,57 +360,116 @@ impl Volume {
         let id = found.0;
         let new = self.objects.table.is_local(id);
         self.now_inside(id);
-        let waiting = Name { parent: ObjectId::NAMELESS, name: Bytes::from(format!("{:016x}", id.0)), parent_mtime: Stamp::default() };
-        let Ok(stat) = self.objects.stat(id) else { return self.leave_to_resync(ended) };
+        let waiting = Name {
+            parent: ObjectId::NAMELESS,
+            name: Bytes::from(format!("{:016x}", id.0)),
+            parent_mtime: Stamp::default(),
+        };
+        let Ok(stat) = self.objects.stat(id) else {
+            return self.leave_to_resync(ended);
+        };
         if new && let Err(why) = self.carry(id, &stat, &waiting) {
             tracing::warn!(%id, %why, "a file that is no longer excluded cannot be read: it is left to a resync");
             return self.leave_to_resync(ended);
         }
         if !new {
-            self.send(false, quiet(), |sync| sync.is_none().then(|| Op::new(kind::LINK, id).body(&waiting)));
+            self.send(false, quiet(), |sync| {
+                sync.is_none()
+                    .then(|| Op::new(kind::LINK, id).body(&waiting))
+            });
         }
-        let body = Rename { from: waiting, to: Name { parent: at.parent, name: at.name.clone(), parent_mtime: at.parent_mtime }, flags: 0 };
+        let body = Rename {
+            from: waiting,
+            to: Name {
+                parent: at.parent,
+                name: at.name.clone(),
+                parent_mtime: at.parent_mtime,
+            },
+            flags: 0,
+        };
         self.send(false, ended, |sync| {
-            let Some(epoch) = sync else { return Some(Op::new(kind::RENAME, id).body(&body)) };
+            let Some(epoch) = sync else {
+                return Some(Op::new(kind::RENAME, id).body(&body));
+            };
             if new {
                 self.unknown_from_here(id, epoch);
             }
-            self.place(epoch, id, at.parent, OsStr::from_bytes(&at.name), &stat, at.parent_mtime)
+            self.place(
+                epoch,
+                id,
+                at.parent,
+                OsStr::from_bytes(&at.name),
+                &stat,
+                at.parent_mtime,
+            )
         })
     }
 
     /// Makes the file without a name on the secondary of a mirror. The caller holds its lock.
     fn carry(&self, id: ObjectId, stat: &Stat, waiting: &Name) -> Sys<()> {
         let mirrored = Cell::new(false);
-        let target = if Kind::of(stat.st_mode) == Kind::Symlink { Some(self.readlink(id)?) } else { None };
+        let target = if Kind::of(stat.st_mode) == Kind::Symlink {
+            Some(self.readlink(id)?)
+        } else {
+            None
+        };
         let target = target.as_deref().map(OsStr::from_bytes);
-        let create = describe(waiting.parent, OsStr::from_bytes(&waiting.name), stat, (stat.st_mode, 0), target, waiting.parent_mtime);
+        let create = describe(
+            waiting.parent,
+            OsStr::from_bytes(&waiting.name),
+            stat,
+            (stat.st_mode, 0),
+            target,
+            waiting.parent_mtime,
+        );
         self.send(false, quiet(), |sync| {
             mirrored.set(sync.is_none());
-            sync.is_none().then(|| Op::new(kind::CREATE, id).mtime(mtime(stat)).body(&create))
+            sync.is_none()
+                .then(|| Op::new(kind::CREATE, id).mtime(mtime(stat)).body(&create))
         });
         if !mirrored.get() {
             return Ok(());
         }
-        let tell = |op: &dyn Fn() -> Op<'static>| self.send(false, quiet(), |sync| sync.is_none().then(op));
+        let tell = |op: &dyn Fn() -> Op<'static>| {
+            self.send(false, quiet(), |sync| sync.is_none().then(op))
+        };
         let file = Kind::of(stat.st_mode) == Kind::File;
-        let live = if file { self.objects.live(id)? } else { self.objects.any_fd(id)? };
+        let live = if file {
+            self.objects.live(id)?
+        } else {
+            self.objects.any_fd(id)?
+        };
         if file {
             self.carry_content(id, &live, stat.st_size as u64)?;
         }
         for (name, value) in read_xattrs(live.as_fd())? {
-            let body = Xattr { name, mode: stat.st_mode & 0o7777 };
+            let body = Xattr {
+                name,
+                mode: stat.st_mode & 0o7777,
+            };
             let op = |sync: Option<u32>| {
-                sync.is_none().then(|| Op { payload: &value, ..Op::new(kind::SETXATTR, id).mtime(mtime(stat)).body(&body) })
+                sync.is_none().then(|| Op {
+                    payload: &value,
+                    ..Op::new(kind::SETXATTR, id).mtime(mtime(stat)).body(&body)
+                })
             };
             self.send_data(false, quiet(), &op);
         }
         if file {
-            tell(&|| meta::attr_op(id, stat, op::ATTR_SIZE | op::ATTR_OWNER_MODE | op::ATTR_MTIME));
+            tell(&|| {
+                meta::attr_op(
+                    id,
+                    stat,
+                    op::ATTR_SIZE | op::ATTR_OWNER_MODE | op::ATTR_MTIME,
+                )
+            });
             if flags::get(&live).is_some_and(|flags| flags != 0) {
                 let mut data = vec![0; 8];
                 sys::inode_flags(live.as_fd(), sys::GET_FLAGS, &mut data)?;
-                let body = Flags { call: sys::SET_FLAGS, data: Bytes::from(data) };
+                let body = Flags {
+                    call: sys::SET_FLAGS,
+                    data: Bytes::from(data),
+                };
                 tell(&|| Op::new(kind::FLAGS, id).body(&body));
             }
         }
@@ -349,12 +480,20 @@ impl Volume {
         let mut buffer = vec![0; FUSE_MAX_WRITE.min(size as usize)];
         let mut at = 0;
         while let Some(data) = next_data(live, at)?.filter(|data| *data < size) {
-            let end = next_hole(live, data)?.min(size).min(data + buffer.len() as u64);
+            let end = next_hole(live, data)?
+                .min(size)
+                .min(data + buffer.len() as u64);
             let got = read_fully(live.as_fd(), data, &mut buffer[..(end - data) as usize])?;
             if got == 0 {
                 break;
             }
-            let op = |sync: Option<u32>| sync.is_none().then(|| Op { offset: data, payload: &buffer[..got], ..Op::new(kind::WRITE, id) });
+            let op = |sync: Option<u32>| {
+                sync.is_none().then(|| Op {
+                    offset: data,
+                    payload: &buffer[..got],
+                    ..Op::new(kind::WRITE, id)
+                })
+            };
             self.send_data(false, quiet(), &op);
             at = data + got as u64;
         }
@@ -363,10 +502,16 @@ impl Volume {
 
     /// A file has lost a name that was not excluded, and has others.
     fn depart(&self, (id, _): &Found, at: &Name, ended: Done) -> Seq {
-        let name = Name { parent: at.parent, name: bytes(OsStr::from_bytes(&at.name)), parent_mtime: at.parent_mtime };
+        let name = Name {
+            parent: at.parent,
+            name: bytes(OsStr::from_bytes(&at.name)),
+            parent_mtime: at.parent_mtime,
+        };
         self.send(false, ended, |sync| match sync {
             None => Some(Op::new(kind::UNLINK, *id).body(&name)),
-            Some(epoch) => self.names_known(at.parent, epoch).then(|| Op::new(kind::PARK, *id).body(&name)),
+            Some(epoch) => self
+                .names_known(at.parent, epoch)
+                .then(|| Op::new(kind::PARK, *id).body(&name)),
         })
     }
 }

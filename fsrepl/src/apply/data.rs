@@ -38,9 +38,12 @@ impl Volume {
     /// Whether the file system beneath refuses direct I/O of this piece: not in whole blocks of its device.
     pub fn misaligned(&self, id: ObjectId, offset: u64, length: u64) -> bool {
         use rustix::fs::{AtFlags, StatxFlags, statx};
-        let Ok(live) = self.objects.live(id) else { return false };
+        let Ok(live) = self.objects.live(id) else {
+            return false;
+        };
         // 0 where the file system takes anything, or the kernel does not say.
-        let align = statx(&*live, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).map_or(0, |file| u64::from(file.stx_dio_offset_align));
+        let align = statx(&*live, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN)
+            .map_or(0, |file| u64::from(file.stx_dio_offset_align));
         align > 1 && (offset | length) & (align - 1) != 0
     }
 
@@ -55,7 +58,15 @@ impl Volume {
     ///
     /// `done` is the acknowledgement. It runs here, beneath the object's lock, or in whichever thread reads the secondary's answer
     /// ([`Volume::help`]), so it must take no lock of an object.
-    pub fn write(&self, who: Caller, id: ObjectId, offset: u64, data: &[u8], kills: bool, done: impl FnOnce(Sys<u32>) + Send + 'static) {
+    pub fn write(
+        &self,
+        who: Caller,
+        id: ObjectId,
+        offset: u64,
+        data: &[u8],
+        kills: bool,
+        done: impl FnOnce(Sys<u32>) + Send + 'static,
+    ) {
         let held = self.objects.locks.one(id);
         let tracked = self.track();
         match self.write_here(who, id, offset, data, &tracked) {
@@ -66,7 +77,11 @@ impl Volume {
                 let ended = self.also_stable(&live, ended);
                 let make = |sync: Option<u32>| {
                     let sent = self.sent_part(sync, id, offset, written)?;
-                    Some(Op { offset, payload: &data[..sent], ..Op::new(kind::WRITE, id).mtime(stamp) })
+                    Some(Op {
+                        offset,
+                        payload: &data[..sent],
+                        ..Op::new(kind::WRITE, id).mtime(stamp)
+                    })
                 };
                 let seq = self.send_data(self.stays(id), ended, &make);
                 tracked.finish(seq);
@@ -80,7 +95,13 @@ impl Volume {
 
     /// How much of a write of `length` bytes the secondary must be told: all of it, but during a resync only
     /// what lies before the cursor; the rest will be read when the cursor gets there.
-    fn sent_part(&self, sync: Option<u32>, id: ObjectId, offset: u64, length: usize) -> Option<usize> {
+    fn sent_part(
+        &self,
+        sync: Option<u32>,
+        id: ObjectId,
+        offset: u64,
+        length: usize,
+    ) -> Option<usize> {
         match sync {
             Some(epoch) if !self.data_known(id, epoch) => self.cursors.written(id, offset, length),
             _ => Some(length),
@@ -136,7 +157,9 @@ impl Volume {
 
     /// Where an acknowledgement means stable storage, the request ends when this node's disk has it too.
     pub(super) fn also_stable(&self, live: &Arc<OpenObject>, done: Done) -> Done {
-        if !self.sink.as_ref().is_some_and(|sink| sink.stable()) || self.objects.table.is_local(live.id) {
+        if !self.sink.as_ref().is_some_and(|sink| sink.stable())
+            || self.objects.table.is_local(live.id)
+        {
             return done;
         }
         // Flushed before it is sent, while the lock is held: simple, and this mode waits for two disks anyway.
@@ -146,10 +169,13 @@ impl Volume {
 
     /// Sends the permission bits as they are now, after the kernel cleared some of them.
     fn send_mode(&self, id: ObjectId, live: &Arc<OpenObject>) {
-        let Ok(mut stat) = rustix::fs::fstat(&**live) else { return };
+        let Ok(mut stat) = rustix::fs::fstat(&**live) else {
+            return;
+        };
         self.objects.times.overlay(id, &mut stat);
         self.send(self.stays(id), Box::new(|_| ()), |sync| {
-            sync.is_none_or(|epoch| self.content_known(id, epoch)).then(|| super::meta::attr_op(id, &stat, op::ATTR_OWNER_MODE))
+            sync.is_none_or(|epoch| self.content_known(id, epoch))
+                .then(|| super::meta::attr_op(id, &stat, op::ATTR_OWNER_MODE))
         });
     }
 
@@ -157,19 +183,31 @@ impl Volume {
     /// file, clears set-id bits and, in a fallocate, extends it. The secondary gets what is there now.
     fn send_remains(&self, id: ObjectId, tracked: Tracked<'_>, why: Errno, ended: Done) {
         tracked.failed(why);
-        let Ok(mut stat) = self.objects.live(id).and_then(|live| rustix::fs::fstat(&*live)) else { return ended(Ok(())) };
+        let Ok(mut stat) = self
+            .objects
+            .live(id)
+            .and_then(|live| rustix::fs::fstat(&*live))
+        else {
+            return ended(Ok(()));
+        };
         if let Some(pending) = self.objects.times.take(id) {
             self.objects.times.set(id, pending.max(mtime(&stat)));
             self.objects.times.overlay(id, &mut stat);
         }
         let seq = self.send(self.stays(id), ended, |sync| {
-            self.layout_travels(sync, id).then(|| super::meta::attr_op(id, &stat, op::ATTR_SIZE | op::ATTR_OWNER_MODE))
+            self.layout_travels(sync, id)
+                .then(|| super::meta::attr_op(id, &stat, op::ATTR_SIZE | op::ATTR_OWNER_MODE))
         });
         tracked.finish(seq);
     }
 
     /// Flushes one object on both nodes at once.
-    pub fn fsync(&self, id: ObjectId, data_only: bool, done: impl FnOnce(Sys<()>) + Send + 'static) {
+    pub fn fsync(
+        &self,
+        id: ObjectId,
+        data_only: bool,
+        done: impl FnOnce(Sys<()>) + Send + 'static,
+    ) {
         let held = self.objects.locks.one(id);
         let live = match self.objects.live(id) {
             Ok(live) => live,
@@ -182,7 +220,10 @@ impl Volume {
         let (here, there) = both(Box::new(done));
         self.send(stays, there, |sync| {
             let flags = op::STABLE | if data_only { op::VARIANT } else { 0 };
-            sync.is_none().then(|| Op { flags, ..Op::new(kind::FSYNC, id) })
+            sync.is_none().then(|| Op {
+                flags,
+                ..Op::new(kind::FSYNC, id)
+            })
         });
         drop(held);
         let flushed = flush(&live, data_only);
@@ -194,7 +235,15 @@ impl Volume {
     }
 
     /// fallocate(2) in every mode the file system beneath has.
-    pub fn fallocate(&self, who: Caller, id: ObjectId, offset: u64, length: u64, mode: i32, done: impl FnOnce(Sys<()>) + Send + 'static) {
+    pub fn fallocate(
+        &self,
+        who: Caller,
+        id: ObjectId,
+        offset: u64,
+        length: u64,
+        mode: i32,
+        done: impl FnOnce(Sys<()>) + Send + 'static,
+    ) {
         let held = self.objects.locks.one(id);
         let tracked = self.track();
         let who = who.identified();
@@ -202,11 +251,16 @@ impl Volume {
             let live = self.objects.live(id)?;
             let fd = live.for_writing()?;
             // What is moved may come to lie behind the end that the file has now.
-            let touched = if shifts(mode) { rustix::fs::fstat(fd)?.st_size as u64 + length } else { 0 };
+            let touched = if shifts(mode) {
+                rustix::fs::fstat(fd)?.st_size as u64 + length
+            } else {
+                0
+            };
             tracked.extent(id, offset, length.max(touched.saturating_sub(offset)))?;
             let had_set_id = who.uid != 0 && live.has_set_id();
             credentials::with_credentials(who.uid, who.gid, who.pid, &live, || {
-                self.objects.with_room(|| sys::fallocate(fd, mode, offset, length))
+                self.objects
+                    .with_room(|| sys::fallocate(fd, mode, offset, length))
             })?;
             let stat = rustix::fs::fstat(fd)?;
             self.objects.times.take(id);
@@ -217,14 +271,20 @@ impl Volume {
             Ok((live, stat, had_set_id)) => {
                 let ended = self.also_stable(&live, Box::new(done));
                 let seq = self.send(self.stays(id), ended, |sync| {
-                    if let Some(epoch) = sync.filter(|epoch| shifts(mode) && !self.content_known(id, *epoch)) {
+                    if let Some(epoch) =
+                        sync.filter(|epoch| shifts(mode) && !self.content_known(id, *epoch))
+                    {
                         self.shifted(id, epoch);
                         return None;
                     }
                     if !self.layout_travels(sync, id) {
                         return None;
                     }
-                    let op = Op { offset, aux: mode as u32, ..Op::new(kind::FALLOCATE, id) };
+                    let op = Op {
+                        offset,
+                        aux: mode as u32,
+                        ..Op::new(kind::FALLOCATE, id)
+                    };
                     Some(op.mtime(mtime(&stat)).body(&Fallocate { length }))
                 });
                 tracked.finish(seq);
@@ -242,7 +302,14 @@ impl Volume {
     }
 
     /// Copies within this node; what travels is the data that arrived.
-    pub fn copy(&self, who: Caller, from: CopyEnd, to: CopyEnd, length: u64, done: impl FnOnce(Sys<u32>) + Send + 'static) {
+    pub fn copy(
+        &self,
+        who: Caller,
+        from: CopyEnd,
+        to: CopyEnd,
+        length: u64,
+        done: impl FnOnce(Sys<u32>) + Send + 'static,
+    ) {
         let held = self.objects.locks.many(&[from.id, to.id]);
         let tracked = self.track();
         match self.copy_here(who.identified(), from, to, length, &tracked) {
@@ -250,10 +317,17 @@ impl Volume {
             Ok((live, data)) => {
                 let stamp = self.written_at(to.id, &live);
                 let copied = data.len() as u32;
-                let ended = self.also_stable(&live, Box::new(move |result| done(result.map(|()| copied))));
+                let ended =
+                    self.also_stable(&live, Box::new(move |result| done(result.map(|()| copied))));
                 let make = |sync: Option<u32>| {
-                    let sent = self.sent_part(sync, to.id, to.offset, data.len()).filter(|sent| *sent > 0)?;
-                    Some(Op { offset: to.offset, payload: &data[..sent], ..Op::new(kind::WRITE, to.id).mtime(stamp) })
+                    let sent = self
+                        .sent_part(sync, to.id, to.offset, data.len())
+                        .filter(|sent| *sent > 0)?;
+                    Some(Op {
+                        offset: to.offset,
+                        payload: &data[..sent],
+                        ..Op::new(kind::WRITE, to.id).mtime(stamp)
+                    })
                 };
                 let seq = self.send_data(self.stays(to.id), ended, &make);
                 tracked.finish(seq);
@@ -262,7 +336,14 @@ impl Volume {
         drop(held);
     }
 
-    fn copy_here(&self, who: Caller, from: CopyEnd, to: CopyEnd, length: u64, tracked: &Tracked<'_>) -> Sys<(Arc<OpenObject>, Vec<u8>)> {
+    fn copy_here(
+        &self,
+        who: Caller,
+        from: CopyEnd,
+        to: CopyEnd,
+        length: u64,
+        tracked: &Tracked<'_>,
+    ) -> Sys<(Arc<OpenObject>, Vec<u8>)> {
         let (source, target) = (self.objects.live(from.id)?, self.objects.live(to.id)?);
         let length = (length as usize).min(COPY_CHUNK);
         let fd = target.for_writing()?;
@@ -288,7 +369,11 @@ fn shifts(mode: i32) -> bool {
 /// fsync(2) or fdatasync(2), whichever is asked for.
 pub(crate) fn flush(live: &OpenObject, data_only: bool) -> Sys<()> {
     let fd = live.as_fd();
-    if data_only { rustix::fs::fdatasync(fd) } else { rustix::fs::fsync(fd) }
+    if data_only {
+        rustix::fs::fdatasync(fd)
+    } else {
+        rustix::fs::fsync(fd)
+    }
 }
 
 /// Splits an end into two halves: the request ends when both have ended, with the first error.
@@ -298,7 +383,11 @@ fn both(done: Done) -> (Done, Done) {
         error: Option<Errno>,
         left: u8,
     }
-    let shared = Arc::new(Mutex::new(Halves { done: Some(done), error: None, left: 2 }));
+    let shared = Arc::new(Mutex::new(Halves {
+        done: Some(done),
+        error: None,
+        left: 2,
+    }));
     let half = |shared: Arc<Mutex<Halves>>| -> Done {
         Box::new(move |result: Sys<()>| {
             let mut halves = shared.lock();

@@ -128,14 +128,24 @@ impl Volume {
             return Ok(!add(entry.next, dir, None, directory, &entry.name));
         }
         if entry.name == ".." {
-            let parent = self.objects.table.look(dir, |entry| entry.parent).unwrap_or(ObjectId::ROOT);
+            let parent = self
+                .objects
+                .table
+                .look(dir, |entry| entry.parent)
+                .unwrap_or(ObjectId::ROOT);
             return Ok(!add(entry.next, parent, None, directory, &entry.name));
         }
         if dir == ObjectId::ROOT && entry.name == HIDDEN {
             return Ok(true);
         }
         match self.identify(dir, live, &entry.name, &cstr(&entry.name)?) {
-            Ok((id, stat)) => Ok(!add(entry.next, id, plus.then_some(&stat), stat.st_mode, &entry.name)),
+            Ok((id, stat)) => Ok(!add(
+                entry.next,
+                id,
+                plus.then_some(&stat),
+                stat.st_mode,
+                &entry.name,
+            )),
             // A name that went meanwhile is no longer there: pass over it, and over what is mounted inside.
             Err(Errno::NOENT | Errno::STALE | Errno::XDEV) => Ok(true),
             Err(why) => Err(why),
@@ -167,7 +177,8 @@ mod tests {
 
     fn volume(path: &std::path::Path) -> Volume {
         use rustix::fs::{Mode, OFlags};
-        let root = rustix::fs::open(path, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
+        let root =
+            rustix::fs::open(path, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
         Volume::new(Objects::new(root).unwrap(), Exclude::default())
     }
 
@@ -183,7 +194,12 @@ mod tests {
         assert_eq!(read(&volume, 0, usize::MAX).0.len(), 3);
         volume.objects.close(ObjectId::ROOT);
         assert_eq!(read(&volume, end, usize::MAX).0.len(), 0);
-        assert_eq!(read_directory(&volume.objects.live(ObjectId::ROOT).unwrap()).unwrap().len(), 1);
+        assert_eq!(
+            read_directory(&volume.objects.live(ObjectId::ROOT).unwrap())
+                .unwrap()
+                .len(),
+            1
+        );
     }
 
     #[test]

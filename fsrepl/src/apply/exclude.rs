@@ -37,7 +37,11 @@ enum Below {
 fn parts(pattern: &str) -> Option<Vec<Segment>> {
     let part = |text: &str| match text {
         "**" => Some(Segment::Any),
-        _ => GlobBuilder::new(text).literal_separator(true).build().ok().map(|glob| Segment::Named(glob.compile_matcher())),
+        _ => GlobBuilder::new(text)
+            .literal_separator(true)
+            .build()
+            .ok()
+            .map(|glob| Segment::Named(glob.compile_matcher())),
     };
     pattern.split('/').map(part).collect()
 }
@@ -50,15 +54,25 @@ impl Exclude {
     pub fn new(patterns: &[String]) -> Result<Exclude, String> {
         let mut set = GlobSetBuilder::new();
         for pattern in patterns {
-            let anchored = pattern
-                .strip_prefix('/')
-                .ok_or_else(|| format!("`{pattern}` must begin with `/`, which stands for the replicated directory"))?;
+            let anchored = pattern.strip_prefix('/').ok_or_else(|| {
+                format!(
+                    "`{pattern}` must begin with `/`, which stands for the replicated directory"
+                )
+            })?;
             let glob = GlobBuilder::new(anchored).literal_separator(true).build();
             set.add(glob.map_err(|why| format!("`{pattern}`: {}", why.kind()))?);
         }
         let set = set.build().map_err(|why| why.to_string())?;
-        let parts = patterns.iter().map(|pattern| parts(pattern.trim_start_matches('/'))).collect();
-        Ok(Exclude { set, patterns: patterns.to_vec(), parts, top: PathBuf::new() })
+        let parts = patterns
+            .iter()
+            .map(|pattern| parts(pattern.trim_start_matches('/')))
+            .collect();
+        Ok(Exclude {
+            set,
+            patterns: patterns.to_vec(),
+            parts,
+            top: PathBuf::new(),
+        })
     }
 
     /// Nothing is excluded.
@@ -79,13 +93,18 @@ impl Exclude {
     /// Path of a directory (on the private mount) from the top of the replicated one.
     pub(super) fn path_of(&self, dir: BorrowedFd<'_>) -> PathBuf {
         let path = path_of(dir);
-        path.strip_prefix(&self.top).map(Path::to_owned).unwrap_or(path)
+        path.strip_prefix(&self.top)
+            .map(Path::to_owned)
+            .unwrap_or(path)
     }
 
     /// The same patterns for a directory that is not mounted by itself.
     #[cfg(test)]
     pub fn beneath(&self, top: &Path) -> Exclude {
-        Exclude { top: top.strip_prefix("/").unwrap().to_owned(), ..self.clone() }
+        Exclude {
+            top: top.strip_prefix("/").unwrap().to_owned(),
+            ..self.clone()
+        }
     }
 
     /// Whether this path from the top of the directory, or one above it, is excluded.
@@ -122,7 +141,9 @@ fn below(patterns: &[Vec<Segment>], path: &Path) -> Below {
         }
         all
     };
-    let mut open: BTreeSet<_> = (0..patterns.len()).flat_map(|number| opened((number, 0))).collect();
+    let mut open: BTreeSet<_> = (0..patterns.len())
+        .flat_map(|number| opened((number, 0)))
+        .collect();
     for name in path {
         let mut next = BTreeSet::new();
         for (number, at) in open {
@@ -156,7 +177,12 @@ mod tests {
 
     #[test]
     fn patterns_are_anchored() {
-        let exclude = Exclude::new(&["/postmaster.pid".into(), "/pg_stat_tmp/**".into(), "/a/*.tmp".into()]).unwrap();
+        let exclude = Exclude::new(&[
+            "/postmaster.pid".into(),
+            "/pg_stat_tmp/**".into(),
+            "/a/*.tmp".into(),
+        ])
+        .unwrap();
         for (path, expected) in [
             ("postmaster.pid", true),
             ("base/postmaster.pid", false),
@@ -173,12 +199,22 @@ mod tests {
     /// Both ways to look at a pattern say the same.
     #[test]
     fn directories_are_alike_where_the_same_is_excluded_below() {
-        let patterns = ["/cache/**", "/**/*.tmp", "/a/*/log", "/x/**/y/**", "/{b,c}/d", "/run"];
+        let patterns = [
+            "/cache/**",
+            "/**/*.tmp",
+            "/a/*/log",
+            "/x/**/y/**",
+            "/{b,c}/d",
+            "/run",
+        ];
         let exclude = Exclude::new(&patterns.map(String::from)).unwrap();
         let names = ["cache", "a", "x", "y", "b", "c", "d", "log", "run", "z.tmp"];
         let mut paths = vec![std::path::PathBuf::new()];
         for _ in 0..3 {
-            let longer: Vec<_> = paths.iter().flat_map(|path| names.iter().map(move |name| path.join(name))).collect();
+            let longer: Vec<_> = paths
+                .iter()
+                .flat_map(|path| names.iter().map(move |name| path.join(name)))
+                .collect();
             paths.extend(longer);
         }
         for path in &paths {
@@ -186,15 +222,30 @@ mod tests {
             assert_eq!(all, exclude.covers_path(path), "{path:?}");
         }
         let alike = |from: &str, to: &str| exclude.alike(Path::new(from), Path::new(to));
-        assert!(alike("d", "log") && alike("b", "c") && alike("cache/a", "run") && alike("a/b", "a/c"));
-        assert!(!alike("cache", "data") && !alike("d", "b") && !alike("x", "x/y") && !alike("d", "d.tmp"));
+        assert!(
+            alike("d", "log") && alike("b", "c") && alike("cache/a", "run") && alike("a/b", "a/c")
+        );
+        assert!(
+            !alike("cache", "data")
+                && !alike("d", "b")
+                && !alike("x", "x/y")
+                && !alike("d", "d.tmp")
+        );
         assert!(Exclude::default().alike(Path::new("a"), Path::new("b")));
         // An alternative that crosses directories: nobody knows.
-        assert!(!Exclude::new(&["/{a/b,c}".into()]).unwrap().alike(Path::new("d"), Path::new("e")));
+        assert!(
+            !Exclude::new(&["/{a/b,c}".into()])
+                .unwrap()
+                .alike(Path::new("d"), Path::new("e"))
+        );
     }
 
     #[test]
     fn a_relative_pattern_is_refused_with_its_cure() {
-        assert!(Exclude::new(&["x".into()]).unwrap_err().contains("must begin with `/`"));
+        assert!(
+            Exclude::new(&["x".into()])
+                .unwrap_err()
+                .contains("must begin with `/`")
+        );
     }
 }

@@ -59,8 +59,16 @@ pub(crate) fn describe(
 
 /// SETATTR that makes the secondary's attributes those of `stat`.
 pub(super) fn attr_op(id: ObjectId, stat: &Stat, fields: u32) -> Op<'static> {
-    let body = SetAttr { size: stat.st_size as u64, mode: stat.st_mode & 0o7777, uid: stat.st_uid, gid: stat.st_gid };
-    Op { aux: fields, ..Op::new(kind::SETATTR, id).mtime(mtime(stat)).body(&body) }
+    let body = SetAttr {
+        size: stat.st_size as u64,
+        mode: stat.st_mode & 0o7777,
+        uid: stat.st_uid,
+        gid: stat.st_gid,
+    };
+    Op {
+        aux: fields,
+        ..Op::new(kind::SETATTR, id).mtime(mtime(stat)).body(&body)
+    }
 }
 
 impl Volume {
@@ -70,7 +78,13 @@ impl Volume {
     }
 
     /// Changes attributes; `done` gets them as they are afterwards.
-    pub fn setattr(&self, who: Caller, id: ObjectId, wish: Wish, done: impl FnOnce(Sys<Stat>) + Send + 'static) {
+    pub fn setattr(
+        &self,
+        who: Caller,
+        id: ObjectId,
+        wish: Wish,
+        done: impl FnOnce(Sys<Stat>) + Send + 'static,
+    ) {
         let held = self.objects.locks.one(id);
         let tracked = self.track();
         match self.setattr_here(who.identified(), id, &wish, &tracked) {
@@ -79,9 +93,14 @@ impl Volume {
                 done(Err(why));
             }
             Ok((live, stat)) => {
-                let ended = self.also_stable_path(&live, Box::new(move |result| done(result.map(|()| stat))));
-                let fields =
-                    if wish.size.is_some() { op::ATTR_SIZE } else { 0 } | if wish.mtime { op::ATTR_MTIME } else { 0 } | op::ATTR_OWNER_MODE;
+                let ended = self
+                    .also_stable_path(&live, Box::new(move |result| done(result.map(|()| stat))));
+                let fields = if wish.size.is_some() {
+                    op::ATTR_SIZE
+                } else {
+                    0
+                } | if wish.mtime { op::ATTR_MTIME } else { 0 }
+                    | op::ATTR_OWNER_MODE;
                 let seq = self.send(self.stays(id), ended, |sync| {
                     // What the secondary does not have yet gets its attributes with the content.
                     let travels = match sync {
@@ -99,12 +118,27 @@ impl Volume {
 
     fn also_stable_path(&self, live: &Arc<OpenObject>, done: super::Done) -> super::Done {
         // Only what is open for reading can be flushed; links and devices live in their directory's journal.
-        if matches!(live.kind, Kind::File | Kind::Directory) && live.flushable() { self.also_stable(live, done) } else { done }
+        if matches!(live.kind, Kind::File | Kind::Directory) && live.flushable() {
+            self.also_stable(live, done)
+        } else {
+            done
+        }
     }
 
-    fn setattr_here(&self, who: Caller, id: ObjectId, wish: &Wish, tracked: &Tracked<'_>) -> Sys<(Arc<OpenObject>, Stat)> {
-        let needs_file = wish.size.is_some() || self.sink.as_ref().is_some_and(|sink| sink.stable());
-        let live = if needs_file { self.objects.live(id)? } else { self.objects.any_fd(id)? };
+    fn setattr_here(
+        &self,
+        who: Caller,
+        id: ObjectId,
+        wish: &Wish,
+        tracked: &Tracked<'_>,
+    ) -> Sys<(Arc<OpenObject>, Stat)> {
+        let needs_file =
+            wish.size.is_some() || self.sink.as_ref().is_some_and(|sink| sink.stable());
+        let live = if needs_file {
+            self.objects.live(id)?
+        } else {
+            self.objects.any_fd(id)?
+        };
         if wish.mode.is_some() && live.kind == Kind::Symlink {
             return Err(Errno::OPNOTSUPP);
         }
@@ -112,7 +146,9 @@ impl Volume {
             let fd = live.for_writing()?;
             let old = rustix::fs::fstat(fd)?.st_size as u64;
             tracked.extent(id, old.min(size), old.abs_diff(size).max(1))?;
-            credentials::with_credentials(who.uid, who.gid, who.pid, &live, || rustix::fs::ftruncate(fd, size))?;
+            credentials::with_credentials(who.uid, who.gid, who.pid, &live, || {
+                rustix::fs::ftruncate(fd, size)
+            })?;
             self.objects.times.take(id);
         } else {
             tracked.attrs(id)?;
@@ -132,7 +168,15 @@ impl Volume {
             if wish.mtime {
                 self.objects.times.take(id);
             }
-            rustix::fs::utimensat(&*live, c"", &Timestamps { last_access, last_modification }, AtFlags::EMPTY_PATH)?;
+            rustix::fs::utimensat(
+                &*live,
+                c"",
+                &Timestamps {
+                    last_access,
+                    last_modification,
+                },
+                AtFlags::EMPTY_PATH,
+            )?;
         }
         let mut stat = rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH)?;
         self.objects.overlay(id, &mut stat);
@@ -170,13 +214,23 @@ impl Volume {
             }
             Ok((live, stat)) => {
                 let ended = self.also_stable_path(&live, Box::new(done));
-                let code = if value.is_some() { kind::SETXATTR } else { kind::REMOVEXATTR };
+                let code = if value.is_some() {
+                    kind::SETXATTR
+                } else {
+                    kind::REMOVEXATTR
+                };
                 let make = |sync: Option<u32>| {
                     if sync.is_some_and(|epoch| !self.content_known(id, epoch)) {
                         return None;
                     }
-                    let body = Xattr { name: Bytes::from(name.as_bytes().to_vec()), mode: stat.st_mode & 0o7777 };
-                    Some(Op { payload: value.unwrap_or(&[]), ..Op::new(code, id).mtime(mtime(&stat)).body(&body) })
+                    let body = Xattr {
+                        name: Bytes::from(name.as_bytes().to_vec()),
+                        mode: stat.st_mode & 0o7777,
+                    };
+                    Some(Op {
+                        payload: value.unwrap_or(&[]),
+                        ..Op::new(code, id).mtime(mtime(&stat)).body(&body)
+                    })
                 };
                 let seq = self.send_data(self.stays(id), ended, &make);
                 tracked.finish(seq);
@@ -194,7 +248,11 @@ impl Volume {
         tracked: &Tracked<'_>,
     ) -> Sys<(Arc<OpenObject>, Stat)> {
         let stable = self.sink.as_ref().is_some_and(|sink| sink.stable());
-        let live = if stable { self.objects.live(id)? } else { self.objects.any_fd(id)? };
+        let live = if stable {
+            self.objects.live(id)?
+        } else {
+            self.objects.any_fd(id)?
+        };
         tracked.attrs(id)?;
         let path = cstr(name)?;
         let set = || match value {
@@ -204,7 +262,9 @@ impl Volume {
         credentials::as_root();
         // Setting an ACL clears set-gid unless the caller is in the group: the kernel beneath decides that.
         let acl = path.as_bytes().starts_with(b"system.posix_acl_");
-        let before = (acl && who.uid != 0).then(|| rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH)).transpose()?;
+        let before = (acl && who.uid != 0)
+            .then(|| rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH))
+            .transpose()?;
         match before.filter(|stat| stat.st_mode & 0o2000 != 0) {
             // As the owner, whose rights the kernel above has found him to have: through an idmapped mount under another number.
             Some(stat) => credentials::with_groups(stat.st_uid, who.gid, who.pid, set)?,
@@ -216,10 +276,19 @@ impl Volume {
     }
 
     /// Reads or sets inode flags by one of the four calls of [`sys::inode_flags`]; `data` is its structure.
-    pub fn inode_flags(&self, id: ObjectId, call: u32, mut data: Vec<u8>, done: impl FnOnce(Sys<Vec<u8>>) + Send + 'static) {
+    pub fn inode_flags(
+        &self,
+        id: ObjectId,
+        call: u32,
+        mut data: Vec<u8>,
+        done: impl FnOnce(Sys<Vec<u8>>) + Send + 'static,
+    ) {
         if matches!(call, sys::GET_FLAGS | sys::GET_FSXATTR) {
             credentials::as_root();
-            let got = self.objects.live(id).and_then(|live| sys::inode_flags(live.as_fd(), call, &mut data));
+            let got = self
+                .objects
+                .live(id)
+                .and_then(|live| sys::inode_flags(live.as_fd(), call, &mut data));
             return done(got.map(|()| data));
         }
         let held = self.objects.locks.one(id);
@@ -243,10 +312,17 @@ impl Volume {
                 done(Err(why));
             }
             Ok(live) => {
-                let body = Flags { call, data: Bytes::from(data) };
-                let ended = self.also_stable_path(&live, Box::new(move |result| done(result.map(|()| Vec::new()))));
+                let body = Flags {
+                    call,
+                    data: Bytes::from(data),
+                };
+                let ended = self.also_stable_path(
+                    &live,
+                    Box::new(move |result| done(result.map(|()| Vec::new()))),
+                );
                 let seq = self.send(self.stays(id), ended, |sync| {
-                    sync.is_none_or(|epoch| self.content_known(id, epoch)).then(|| Op::new(kind::FLAGS, id).body(&body))
+                    sync.is_none_or(|epoch| self.content_known(id, epoch))
+                        .then(|| Op::new(kind::FLAGS, id).body(&body))
                 });
                 tracked.finish(seq);
             }
@@ -258,10 +334,15 @@ impl Volume {
 /// Changes the owner, which the kernel has allowed already. Whether a set-gid bit without group execution
 /// stays depends on the caller's groups: then the caller is who asks beneath.
 fn chown_as(who: Caller, live: &OpenObject, wish: &Wish) -> Sys<()> {
-    let (uid, gid) = (wish.uid.map(rustix::fs::Uid::from_raw), wish.gid.map(rustix::fs::Gid::from_raw));
+    let (uid, gid) = (
+        wish.uid.map(rustix::fs::Uid::from_raw),
+        wish.gid.map(rustix::fs::Gid::from_raw),
+    );
     let chown = || rustix::fs::chownat(live, c"", uid, gid, AtFlags::EMPTY_PATH);
     credentials::as_root();
-    if who.uid != 0 && rustix::fs::statat(live, c"", AtFlags::EMPTY_PATH)?.st_mode & 0o2010 == 0o2000 {
+    if who.uid != 0
+        && rustix::fs::statat(live, c"", AtFlags::EMPTY_PATH)?.st_mode & 0o2010 == 0o2000
+    {
         match credentials::with_groups(who.uid, who.gid, who.pid, chown) {
             // Allowed by a capability that the request does not carry.
             Err(Errno::PERM) => {}
@@ -285,7 +366,11 @@ pub fn xattr_names(fd: BorrowedFd<'_>) -> Sys<Vec<CString>> {
         }
         other => (&few, other?),
     };
-    Ok(names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty()).filter_map(|name| CString::new(name).ok()).collect())
+    Ok(names[..length]
+        .split(|byte| *byte == 0)
+        .filter(|name| !name.is_empty())
+        .filter_map(|name| CString::new(name).ok())
+        .collect())
 }
 
 /// All extended attributes of an object with their values.
@@ -301,13 +386,19 @@ pub fn read_xattrs(fd: BorrowedFd<'_>) -> Sys<Vec<(Bytes, Bytes)>> {
             Err(Errno::NODATA) => continue,
             other => other?,
         };
-        all.push((Bytes::from(name.as_bytes().to_vec()), Bytes::from(value[..length].to_vec())));
+        all.push((
+            Bytes::from(name.as_bytes().to_vec()),
+            Bytes::from(value[..length].to_vec()),
+        ));
     }
     Ok(all)
 }
 
 pub(crate) fn chown(fd: impl AsFd, uid: u32, gid: u32) -> Sys<()> {
-    let (uid, gid) = (rustix::fs::Uid::from_raw(uid), rustix::fs::Gid::from_raw(gid));
+    let (uid, gid) = (
+        rustix::fs::Uid::from_raw(uid),
+        rustix::fs::Gid::from_raw(gid),
+    );
     rustix::fs::chownat(fd, c"", Some(uid), Some(gid), AtFlags::EMPTY_PATH)
 }
 

@@ -61,7 +61,13 @@ impl Volume {
         Ok(found)
     }
 
-    pub(super) fn identify(&self, parent: ObjectId, dir: &OpenObject, name: &OsStr, path: &CStr) -> Sys<Found> {
+    pub(super) fn identify(
+        &self,
+        parent: ObjectId,
+        dir: &OpenObject,
+        name: &OsStr,
+        path: &CStr,
+    ) -> Sys<Found> {
         let mut stat = match rustix::fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::ACCESS) => {
                 credentials::as_root();
@@ -72,7 +78,11 @@ impl Volume {
         // Changes of what is so young are not marked, and a crash may lose its number: its directory has to lead there.
         let tracked = self.track();
         let outside = self.has_border() && self.name_stays(parent, dir.as_fd(), name);
-        let id = self.objects.identify_after(dir.as_fd(), parent, path, &stat, || tracked.entries(parent).map(|()| outside))?;
+        let id = self
+            .objects
+            .identify_after(dir.as_fd(), parent, path, &stat, || {
+                tracked.entries(parent).map(|()| outside)
+            })?;
         if outside {
             self.met_outside(&(id, stat), (parent, name));
         }
@@ -81,7 +91,12 @@ impl Volume {
     }
 
     /// Creates a file, directory, symbolic link or device; `done` gets it with its attributes.
-    pub fn create(&self, who: Caller, new: New<'_>, done: impl FnOnce(Sys<Found>) + Send + 'static) {
+    pub fn create(
+        &self,
+        who: Caller,
+        new: New<'_>,
+        done: impl FnOnce(Sys<Found>) + Send + 'static,
+    ) {
         if Self::hidden(new.parent, new.name) {
             return done(Err(Errno::PERM));
         }
@@ -93,7 +108,10 @@ impl Volume {
                 done(Err(why));
             }
             Ok((dir, id, stat, local)) => {
-                let ended = self.also_stable(&dir, Box::new(move |result| done(result.map(|()| (id, stat)))));
+                let ended = self.also_stable(
+                    &dir,
+                    Box::new(move |result| done(result.map(|()| (id, stat)))),
+                );
                 let ended = match self.stable_child(id, &stat) {
                     Some(child) => self.also_stable(&child, ended),
                     None => ended,
@@ -105,7 +123,14 @@ impl Volume {
     }
 
     /// Hands on what was just made. The caller holds the lock of its directory.
-    fn send_born(&self, new: &New<'_>, dir: &OpenObject, (id, stat): Found, local: bool, ended: Done) -> Seq {
+    fn send_born(
+        &self,
+        new: &New<'_>,
+        dir: &OpenObject,
+        (id, stat): Found,
+        local: bool,
+        ended: Done,
+    ) -> Seq {
         let parent_mtime = self.dir_mtime(dir);
         let time = self.send_dir_time(local, new.parent, dir);
         let seq = self.send(local, ended, |sync| {
@@ -115,7 +140,14 @@ impl Volume {
                 }
                 self.born_known(id, new.parent, epoch);
             }
-            let create = describe(new.parent, new.name, &stat, (new.mode, new.umask), new.target, parent_mtime);
+            let create = describe(
+                new.parent,
+                new.name,
+                &stat,
+                (new.mode, new.umask),
+                new.target,
+                parent_mtime,
+            );
             Some(Op::new(kind::CREATE, id).mtime(mtime(&stat)).body(&create))
         });
         seq.max(time)
@@ -125,7 +157,9 @@ impl Volume {
     /// ACLs, flags) is the same there only if the directory's attributes are: else the resync has to look after it.
     fn born_known(&self, id: ObjectId, parent: ObjectId, epoch: u32) {
         let same = self.content_known(parent, epoch);
-        self.objects.table.change(id, |entry| (entry.names_epoch, entry.content_epoch) = (epoch, if same { epoch } else { 0 }));
+        self.objects.table.change(id, |entry| {
+            (entry.names_epoch, entry.content_epoch) = (epoch, if same { epoch } else { 0 })
+        });
         if !same {
             self.arrivals.lock().push(id);
         }
@@ -133,10 +167,17 @@ impl Volume {
 
     fn stable_child(&self, id: ObjectId, stat: &Stat) -> Option<Arc<OpenObject>> {
         let stable = self.sink.as_ref().is_some_and(|sink| sink.stable());
-        (stable && matches!(Kind::of(stat.st_mode), Kind::File | Kind::Directory)).then(|| self.objects.live(id).ok()).flatten()
+        (stable && matches!(Kind::of(stat.st_mode), Kind::File | Kind::Directory))
+            .then(|| self.objects.live(id).ok())
+            .flatten()
     }
 
-    fn create_here(&self, who: Caller, new: &New<'_>, tracked: &Tracked<'_>) -> Sys<(Arc<OpenObject>, ObjectId, Stat, bool)> {
+    fn create_here(
+        &self,
+        who: Caller,
+        new: &New<'_>,
+        tracked: &Tracked<'_>,
+    ) -> Sys<(Arc<OpenObject>, ObjectId, Stat, bool)> {
         let dir = self.objects.live(new.parent)?;
         let path = cstr(new.name)?;
         tracked.entries(new.parent)?;
@@ -150,7 +191,12 @@ impl Volume {
     }
 
     /// Gives an id to what was just made; true if its name is excluded.
-    fn enter_new(&self, (parent, name): (ObjectId, &OsStr), dir: &OpenObject, fd: &OwnedFd) -> Sys<(Found, bool)> {
+    fn enter_new(
+        &self,
+        (parent, name): (ObjectId, &OsStr),
+        dir: &OpenObject,
+        fd: &OwnedFd,
+    ) -> Sys<(Found, bool)> {
         let stat = rustix::fs::statat(fd, c"", AtFlags::EMPTY_PATH)?;
         let mut entry = Entry::new(sys::name_to_handle(fd.as_fd(), c"")?, &stat, parent);
         entry.local = self.has_border() && self.name_stays(parent, dir.as_fd(), name);
@@ -163,7 +209,13 @@ impl Volume {
     }
 
     /// Makes another name for a file.
-    pub fn link(&self, id: ObjectId, parent: ObjectId, name: &OsStr, done: impl FnOnce(Sys<Found>) + Send + 'static) {
+    pub fn link(
+        &self,
+        id: ObjectId,
+        parent: ObjectId,
+        name: &OsStr,
+        done: impl FnOnce(Sys<Found>) + Send + 'static,
+    ) {
         if Self::hidden(parent, name) {
             return done(Err(Errno::PERM));
         }
@@ -175,16 +227,29 @@ impl Volume {
                 done(Err(why));
             }
             Ok((dir, stat, outside)) => {
-                let ended = self.also_stable(&dir, Box::new(move |result| done(result.map(|()| (id, stat)))));
-                let name_there = Name { parent, name: bytes(name), parent_mtime: self.dir_mtime(&dir) };
+                let ended = self.also_stable(
+                    &dir,
+                    Box::new(move |result| done(result.map(|()| (id, stat)))),
+                );
+                let name_there = Name {
+                    parent,
+                    name: bytes(name),
+                    parent_mtime: self.dir_mtime(&dir),
+                };
                 let time = self.send_dir_time(outside, parent, &dir);
                 let seq = if !outside && self.objects.table.is_local(id) {
                     self.link_inside(&(id, stat), &name_there, ended)
                 } else {
-                    self.send(outside || self.objects.is_orphan(id), ended, |sync| match sync {
-                        Some(epoch) => self.place(epoch, id, parent, name, &stat, name_there.parent_mtime),
-                        None => Some(Op::new(kind::LINK, id).body(&name_there)),
-                    })
+                    self.send(
+                        outside || self.objects.is_orphan(id),
+                        ended,
+                        |sync| match sync {
+                            Some(epoch) => {
+                                self.place(epoch, id, parent, name, &stat, name_there.parent_mtime)
+                            }
+                            None => Some(Op::new(kind::LINK, id).body(&name_there)),
+                        },
+                    )
                 };
                 tracked.finish(seq.max(time));
             }
@@ -192,7 +257,13 @@ impl Volume {
         drop(held);
     }
 
-    fn link_here(&self, id: ObjectId, parent: ObjectId, name: &OsStr, tracked: &Tracked<'_>) -> Sys<(Arc<OpenObject>, Stat, bool)> {
+    fn link_here(
+        &self,
+        id: ObjectId,
+        parent: ObjectId,
+        name: &OsStr,
+        tracked: &Tracked<'_>,
+    ) -> Sys<(Arc<OpenObject>, Stat, bool)> {
         let (object, dir) = (self.objects.any_fd(id)?, self.objects.live(parent)?);
         let outside = self.is_outside((parent, name))?;
         tracked.entries(parent)?;
@@ -211,7 +282,13 @@ impl Volume {
     }
 
     /// Removes a name; `directory` says which of unlink(2) and rmdir(2) was asked for.
-    pub fn unlink(&self, parent: ObjectId, name: &OsStr, directory: bool, done: impl FnOnce(Sys<()>) + Send + 'static) {
+    pub fn unlink(
+        &self,
+        parent: ObjectId,
+        name: &OsStr,
+        directory: bool,
+        done: impl FnOnce(Sys<()>) + Send + 'static,
+    ) {
         // The kernel holds the directory while this request runs: the name cannot change under us.
         let id = match self.lookup(parent, name) {
             Ok((id, _)) => id,
@@ -234,13 +311,20 @@ impl Volume {
                     if sync.is_some_and(|epoch| !self.names_known(parent, epoch)) {
                         return None;
                     }
-                    let body = Name { parent, name: bytes(name), parent_mtime };
+                    let body = Name {
+                        parent,
+                        name: bytes(name),
+                        parent_mtime,
+                    };
                     // Its other names may be in directories that the secondary does not know yet.
                     if sync.is_some() && !last {
                         return Some(Op::new(kind::PARK, id).body(&body));
                     }
                     let flags = if directory { op::VARIANT } else { 0 };
-                    Some(Op { flags, ..Op::new(kind::UNLINK, id).body(&body) })
+                    Some(Op {
+                        flags,
+                        ..Op::new(kind::UNLINK, id).body(&body)
+                    })
                 });
                 tracked.finish(seq.max(time));
                 if outside {
@@ -268,7 +352,11 @@ impl Volume {
         credentials::as_root();
         let pin = open_path(&dir, &path)?;
         let stat = rustix::fs::statat(&pin, c"", AtFlags::EMPTY_PATH)?;
-        let flags = if directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
+        let flags = if directory {
+            AtFlags::REMOVEDIR
+        } else {
+            AtFlags::empty()
+        };
         if !directory && stat.st_nlink <= 1 {
             self.objects.keep_unnamed(id, &pin);
         }
@@ -282,7 +370,13 @@ impl Volume {
     }
 
     /// Renames; `flags` as in renameat2(2).
-    pub fn rename(&self, from: (ObjectId, &OsStr), to: (ObjectId, &OsStr), flags: u32, done: impl FnOnce(Sys<()>) + Send + 'static) {
+    pub fn rename(
+        &self,
+        from: (ObjectId, &OsStr),
+        to: (ObjectId, &OsStr),
+        flags: u32,
+        done: impl FnOnce(Sys<()>) + Send + 'static,
+    ) {
         if Self::hidden(to.0, to.1) {
             return done(Err(Errno::PERM));
         }
@@ -296,44 +390,99 @@ impl Volume {
         };
         // Two names of one file: both stay, and a resync must not hear of one that goes.
         if replaced.is_some_and(|(id, _)| id == moved.0) {
-            return done(if flags & libc::RENAME_NOREPLACE != 0 { Err(Errno::EXIST) } else { Ok(()) });
+            return done(if flags & libc::RENAME_NOREPLACE != 0 {
+                Err(Errno::EXIST)
+            } else {
+                Ok(())
+            });
         }
         credentials::as_root();
-        let exchanged = replaced.filter(|_| flags & libc::RENAME_EXCHANGE != 0).is_some_and(|(id, _)| self.is_directory(id));
+        let exchanged = replaced
+            .filter(|_| flags & libc::RENAME_EXCHANGE != 0)
+            .is_some_and(|(id, _)| self.is_directory(id));
         let moves = from.0 != to.0 && (self.is_directory(moved.0) || exchanged);
         let still = moves.then(|| self.ongoing.still());
-        let loose = if moves { (self.loose(from.0).filter(|_| exchanged), self.loose(to.0)) } else { (None, None) };
-        let held = self.objects.locks.many(&[from.0, to.0, moved.0, replaced.map_or(moved.0, |(id, _)| id)]);
-        let crossing = match self.crossing(from, to, &moved, replaced.as_ref().filter(|_| flags & libc::RENAME_EXCHANGE != 0)) {
+        let loose = if moves {
+            (self.loose(from.0).filter(|_| exchanged), self.loose(to.0))
+        } else {
+            (None, None)
+        };
+        let held = self.objects.locks.many(&[
+            from.0,
+            to.0,
+            moved.0,
+            replaced.map_or(moved.0, |(id, _)| id),
+        ]);
+        let crossing = match self.crossing(
+            from,
+            to,
+            &moved,
+            replaced
+                .as_ref()
+                .filter(|_| flags & libc::RENAME_EXCHANGE != 0),
+        ) {
             Ok(crossing) => crossing,
             Err(why) => return done(Err(why)),
         };
         let tracked = self.track();
-        match self.rename_here(from, to, flags, (moved, replaced), crossing.as_ref(), &tracked) {
+        match self.rename_here(
+            from,
+            to,
+            flags,
+            (moved, replaced),
+            crossing.as_ref(),
+            &tracked,
+        ) {
             Err(why) => {
                 tracked.failed(why);
                 done(Err(why));
             }
-            Ok(Renamed { dirs: (from_dir, to_dir), kept, whiteout }) => {
+            Ok(Renamed {
+                dirs: (from_dir, to_dir),
+                kept,
+                whiteout,
+            }) => {
                 let ended = self.also_stable(&from_dir, Box::new(done));
                 let mut ended = self.also_stable(&to_dir, ended);
                 // It travels behind the rename, as any new object, and is then what is waited for.
-                let whiteout = whiteout.map(|found| (found, std::mem::replace(&mut ended, Box::new(|_| ()))));
+                let whiteout =
+                    whiteout.map(|found| (found, std::mem::replace(&mut ended, Box::new(|_| ()))));
                 let name = |(parent, name): (ObjectId, &OsStr), dir: &Arc<OpenObject>| Name {
                     parent,
                     name: bytes(name),
                     parent_mtime: self.dir_mtime(dir),
                 };
-                let body = Rename { from: name(from, &from_dir), to: name(to, &to_dir), flags };
+                let body = Rename {
+                    from: name(from, &from_dir),
+                    to: name(to, &to_dir),
+                    flags,
+                };
                 let mut seq = match &crossing {
-                    Some(crossing) => self.send_crossing((&body, &from_dir, &to_dir), &moved, replaced.as_ref(), crossing, ended),
+                    Some(crossing) => self.send_crossing(
+                        (&body, &from_dir, &to_dir),
+                        &moved,
+                        replaced.as_ref(),
+                        crossing,
+                        ended,
+                    ),
                     None => self.send_rename(body, moved, (replaced, kept), loose, ended),
                 };
                 if flags & libc::RENAME_EXCHANGE != 0 {
-                    seq = [Some(moved), replaced].into_iter().flatten().map(|moved| self.send_moved(moved)).fold(seq, Seq::max);
+                    seq = [Some(moved), replaced]
+                        .into_iter()
+                        .flatten()
+                        .map(|moved| self.send_moved(moved))
+                        .fold(seq, Seq::max);
                 }
                 if let Some((found, ended)) = whiteout {
-                    let new = New { parent: from.0, name: from.1, mode: found.1.st_mode, umask: 0, rdev: 0, target: None };
+                    let new = New {
+                        parent: from.0,
+                        name: from.1,
+                        mode: found.1.st_mode,
+                        umask: 0,
+                        rdev: 0,
+                        target: None,
+                    };
                     seq = seq.max(self.send_born(&new, &from_dir, found, false, ended));
                 }
                 tracked.finish(seq);
@@ -365,7 +514,11 @@ impl Volume {
         credentials::as_root();
         let exchange = flags & libc::RENAME_EXCHANGE != 0;
         if exchange {
-            [Some(moved), replaced].into_iter().flatten().filter(is_directory).try_for_each(|(id, _)| tracked.attrs(id))?;
+            [Some(moved), replaced]
+                .into_iter()
+                .flatten()
+                .filter(is_directory)
+                .try_for_each(|(id, _)| tracked.attrs(id))?;
         }
         let lost = replaced.filter(|_| !exchange);
         let lost = match lost {
@@ -382,14 +535,22 @@ impl Volume {
         {
             self.objects.keep_unnamed(*id, pin);
         }
-        let renamed = rustix::fs::renameat_with(&*from_dir, &*cstr(from.1)?, &*to_dir, &*cstr(to.1)?, RenameFlags::from_bits_retain(flags));
+        let renamed = rustix::fs::renameat_with(
+            &*from_dir,
+            &*cstr(from.1)?,
+            &*to_dir,
+            &*cstr(to.1)?,
+            RenameFlags::from_bits_retain(flags),
+        );
         if let (Err(_), Some((id, _, _))) = (renamed, &lost) {
             self.objects.keeps_name(*id);
         }
         renamed?;
         from_dir.changed();
         to_dir.changed();
-        self.objects.table.change(moved.0, |entry| entry.parent = to.0);
+        self.objects
+            .table
+            .change(moved.0, |entry| entry.parent = to.0);
         if exchange && let Some((id, _)) = replaced {
             self.objects.table.change(id, |entry| entry.parent = from.0);
         }
@@ -403,10 +564,15 @@ impl Volume {
         }
         let mut whiteout = None;
         if flags & libc::RENAME_WHITEOUT != 0 {
-            let (found, local) = self.enter_new(from, &from_dir, &open_path(&from_dir, &cstr(from.1)?)?)?;
+            let (found, local) =
+                self.enter_new(from, &from_dir, &open_path(&from_dir, &cstr(from.1)?)?)?;
             whiteout = (!local).then_some(found);
         }
-        Ok(Renamed { dirs: (from_dir, to_dir), kept, whiteout })
+        Ok(Renamed {
+            dirs: (from_dir, to_dir),
+            kept,
+            whiteout,
+        })
     }
 
     /// While a resync runs, a rename between a directory that the secondary knows and one that it does not
@@ -443,28 +609,47 @@ impl Volume {
         if exchange && let Some(other) = replaced {
             self.send(local, Box::new(|_| ()), |sync| match half(sync?) {
                 (true, false) => {
-                    let op = self.place(sync?, other.0, from, &from_name, &other.1, body.from.parent_mtime)?;
-                    Some(Op { offset: number(loose_from), ..op })
+                    let op = self.place(
+                        sync?,
+                        other.0,
+                        from,
+                        &from_name,
+                        &other.1,
+                        body.from.parent_mtime,
+                    )?;
+                    Some(Op {
+                        offset: number(loose_from),
+                        ..op
+                    })
                 }
                 _ => None,
             });
         }
         // What is replaced may have its other names in directories that the secondary does not know yet.
         if let Some(kept) = kept {
-            self.send(local, Box::new(|_| ()), |sync| (half(sync?) == (true, true)).then(|| Op::new(kind::PARK, kept).body(&body.to)));
+            self.send(local, Box::new(|_| ()), |sync| {
+                (half(sync?) == (true, true)).then(|| Op::new(kind::PARK, kept).body(&body.to))
+            });
         }
         self.send(local, ended, |sync| match sync.map(half) {
             None => Some(Op::new(kind::RENAME, moved.0).body(&body)),
             Some((true, true)) => {
                 let loose = number(loose_to.or(loose_from));
-                Some(Op { offset: loose, ..Op::new(kind::RENAME, moved.0).body(&body) })
+                Some(Op {
+                    offset: loose,
+                    ..Op::new(kind::RENAME, moved.0).body(&body)
+                })
             }
             Some((false, false)) => None,
             Some((true, false)) if exchange => None,
             Some((true, false)) => Some(Op::new(kind::PARK, moved.0).body(&body.from)),
             Some((false, true)) => {
-                let op = self.place(sync?, moved.0, to, &to_name, &moved.1, body.to.parent_mtime)?;
-                Some(Op { offset: number(loose_to), ..op })
+                let op =
+                    self.place(sync?, moved.0, to, &to_name, &moved.1, body.to.parent_mtime)?;
+                Some(Op {
+                    offset: number(loose_to),
+                    ..op
+                })
             }
         })
     }
@@ -472,19 +657,27 @@ impl Volume {
     /// What is excluded stays here, but the directory that holds it is replicated, and has another modification time now.
     /// The caller holds its lock.
     pub(super) fn send_dir_time(&self, local: bool, dir: ObjectId, live: &OpenObject) -> Seq {
-        let stat = rustix::fs::fstat(live).ok().filter(|_| local && !self.objects.table.is_local(dir));
+        let stat = rustix::fs::fstat(live)
+            .ok()
+            .filter(|_| local && !self.objects.table.is_local(dir));
         let Some(stat) = stat else { return 0 };
         self.send(false, Box::new(|_| ()), |sync| {
-            sync.is_none_or(|epoch| self.content_known(dir, epoch)).then(|| super::meta::attr_op(dir, &stat, 0))
+            sync.is_none_or(|epoch| self.content_known(dir, epoch))
+                .then(|| super::meta::attr_op(dir, &stat, 0))
         })
     }
 
     /// xfs stamps directories that an exchange gives another parent. The secondary's kernel does so at another time.
     fn send_moved(&self, (id, before): Found) -> Seq {
-        let stat = self.objects.stat(id).ok().filter(|stat| is_directory(&(id, before)) && mtime(stat) != mtime(&before));
+        let stat = self
+            .objects
+            .stat(id)
+            .ok()
+            .filter(|stat| is_directory(&(id, before)) && mtime(stat) != mtime(&before));
         let Some(stat) = stat else { return 0 };
         self.send(self.stays(id), Box::new(|_| ()), |sync| {
-            sync.is_none_or(|epoch| self.content_known(id, epoch)).then(|| super::meta::attr_op(id, &stat, op::ATTR_OWNER_MODE))
+            sync.is_none_or(|epoch| self.content_known(id, epoch))
+                .then(|| super::meta::attr_op(id, &stat, op::ATTR_OWNER_MODE))
         })
     }
 
@@ -501,7 +694,9 @@ impl Volume {
         if !self.names_known(parent, epoch) {
             return None;
         }
-        let target = (Kind::of(stat.st_mode) == Kind::Symlink).then(|| self.readlink(id).ok()).flatten();
+        let target = (Kind::of(stat.st_mode) == Kind::Symlink)
+            .then(|| self.readlink(id).ok())
+            .flatten();
         let target = target.as_deref().map(OsStr::from_bytes);
         let create = describe(parent, name, stat, (stat.st_mode, 0), target, parent_mtime);
         self.arrivals.lock().push(id);
@@ -515,12 +710,19 @@ impl Volume {
     }
 
     pub(super) fn dir_mtime(&self, dir: &OpenObject) -> crate::id::Stamp {
-        rustix::fs::fstat(dir).map(|stat| mtime(&stat)).unwrap_or_default()
+        rustix::fs::fstat(dir)
+            .map(|stat| mtime(&stat))
+            .unwrap_or_default()
     }
 }
 
 pub(super) fn open_path(dir: &OpenObject, path: &CStr) -> Sys<OwnedFd> {
-    rustix::fs::openat(dir, path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())
+    rustix::fs::openat(
+        dir,
+        path,
+        OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+        Mode::empty(),
+    )
 }
 
 /// Creates as the caller. The kernel has already allowed the request, so a refusal here can only come from
@@ -545,7 +747,11 @@ fn make_as(who: Caller, dir: &OpenObject, path: &CStr, new: &New<'_>) -> Sys<Own
     credentials::as_root();
     let fd = make(dir, path, new)?;
     let parent = rustix::fs::fstat(dir)?;
-    let gid = if parent.st_mode & 0o2000 != 0 { parent.st_gid } else { who.gid };
+    let gid = if parent.st_mode & 0o2000 != 0 {
+        parent.st_gid
+    } else {
+        who.gid
+    };
     let mode = rustix::fs::statat(&fd, c"", AtFlags::EMPTY_PATH)?.st_mode;
     chown(&fd, who.uid, gid)?;
     if mode & 0o6000 != 0 && Kind::of(mode) != Kind::Symlink {
@@ -559,12 +765,19 @@ pub(crate) fn make(dir: &OpenObject, path: &CStr, new: &New<'_>) -> Sys<OwnedFd>
     let mode = Mode::from_raw_mode(new.mode & 0o7777);
     match Kind::of(new.mode) {
         Kind::File => {
-            let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            let flags =
+                OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             return rustix::fs::openat(dir, path, flags, mode);
         }
         Kind::Directory => rustix::fs::mkdirat(dir, path, mode)?,
         Kind::Symlink => rustix::fs::symlinkat(&*cstr(new.target.unwrap_or_default())?, dir, path)?,
-        Kind::Special => rustix::fs::mknodat(dir, path, rustix::fs::FileType::from_raw_mode(new.mode), mode, new.rdev)?,
+        Kind::Special => rustix::fs::mknodat(
+            dir,
+            path,
+            rustix::fs::FileType::from_raw_mode(new.mode),
+            mode,
+            new.rdev,
+        )?,
     }
     credentials::as_root();
     open_path(dir, path)

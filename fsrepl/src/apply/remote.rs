@@ -68,7 +68,11 @@ fn body<T: serde::de::DeserializeOwned>(op: &Incoming<'_>) -> Result<T, ApplyErr
 
 /// A name is one component and nothing else: a hostile peer must not reach out of a directory.
 pub(crate) fn component(name: &[u8]) -> Result<CString, ApplyError> {
-    let bad = name.is_empty() || name == b"." || name == b".." || name.contains(&b'/') || name.len() > 255;
+    let bad = name.is_empty()
+        || name == b"."
+        || name == b".."
+        || name.contains(&b'/')
+        || name.len() > 255;
     match CString::new(name) {
         Ok(name) if !bad => Ok(name),
         _ => Err(ApplyError::Nonsense("a name that is none".into())),
@@ -78,7 +82,9 @@ pub(crate) fn component(name: &[u8]) -> Result<CString, ApplyError> {
 /// The same for a name in `dir`. What this replica keeps for itself is out of reach.
 pub(crate) fn name_in(dir: ObjectId, name: &[u8]) -> Result<CString, ApplyError> {
     if dir == ObjectId::ROOT && name == HIDDEN.as_bytes() {
-        return Err(ApplyError::Nonsense(format!("`{HIDDEN}` is no name that a primary may use")));
+        return Err(ApplyError::Nonsense(format!(
+            "`{HIDDEN}` is no name that a primary may use"
+        )));
     }
     component(name)
 }
@@ -104,7 +110,10 @@ pub fn apply(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError
 fn write(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
     let live = told("write", objects.live(op.object))?;
     let fd = told("write", live.for_writing())?;
-    told("keep", objects.before_content(&*live, op.offset, op.offset + op.payload.len() as u64))?;
+    told(
+        "keep",
+        objects.before_content(&*live, op.offset, op.offset + op.payload.len() as u64),
+    )?;
     let mut done = 0;
     while done < op.payload.len() {
         match rustix::io::pwrite(fd, &op.payload[done..], op.offset + done as u64) {
@@ -126,10 +135,18 @@ fn fallocate(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError
     let live = told("fallocate", objects.live(op.object))?;
     let fd = told("fallocate", live.for_writing())?;
     // What is collapsed or inserted moves everything behind it.
-    let shifts = op.aux as i32 & (libc::FALLOC_FL_COLLAPSE_RANGE | libc::FALLOC_FL_INSERT_RANGE) != 0;
-    let to = if shifts { u64::MAX } else { op.offset.saturating_add(length) };
+    let shifts =
+        op.aux as i32 & (libc::FALLOC_FL_COLLAPSE_RANGE | libc::FALLOC_FL_INSERT_RANGE) != 0;
+    let to = if shifts {
+        u64::MAX
+    } else {
+        op.offset.saturating_add(length)
+    };
     told("keep", objects.before_content(&*live, op.offset, to))?;
-    told("fallocate", sys::fallocate(fd, op.aux as i32, op.offset, length))?;
+    told(
+        "fallocate",
+        sys::fallocate(fd, op.aux as i32, op.offset, length),
+    )?;
     if op.mtime != Stamp::default() {
         objects.times.set(op.object, op.mtime);
     }
@@ -137,13 +154,28 @@ fn fallocate(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError
 }
 
 /// The object that CREATE describes, made in `dir` under `name` and entered under `id`.
-pub(crate) fn make_new(objects: &Objects, dir: &OpenObject, id: ObjectId, create: &Create) -> Result<(), ApplyError> {
+pub(crate) fn make_new(
+    objects: &Objects,
+    dir: &OpenObject,
+    id: ObjectId,
+    create: &Create,
+) -> Result<(), ApplyError> {
     let path = name_in(dir.id, &create.name)?;
     let (mode, mask) = create.asked;
     let asked = mode & 0o7777 | create.mode & libc::S_IFMT;
     credentials::umask(mask);
-    let target = create.target.as_ref().map(|target| OsStr::from_bytes(target));
-    let new = New { parent: create.parent, name: OsStr::from_bytes(&create.name), mode: asked, umask: mask, rdev: create.rdev, target };
+    let target = create
+        .target
+        .as_ref()
+        .map(|target| OsStr::from_bytes(target));
+    let new = New {
+        parent: create.parent,
+        name: OsStr::from_bytes(&create.name),
+        mode: asked,
+        umask: mask,
+        rdev: create.rdev,
+        target,
+    };
     told("keep", objects.before_name(dir, &path))?;
     let made = match make(dir, &path, &new) {
         Err(Errno::EXIST) if has_whiteout(objects, dir, &path, create) => open_path(dir, &path),
@@ -152,9 +184,14 @@ pub(crate) fn make_new(objects: &Objects, dir: &OpenObject, id: ObjectId, create
     let fd = told("create", made)?;
     let stat = told("create", rustix::fs::statat(&fd, c"", AtFlags::EMPTY_PATH))?;
     objects.born(stat.st_ino);
-    told("create", own(fd.as_fd(), &stat, create.uid, create.gid, create.mode))?;
+    told(
+        "create",
+        own(fd.as_fd(), &stat, create.uid, create.gid, create.mode),
+    )?;
     let handle = told("create", sys::name_to_handle(fd.as_fd(), c""))?;
-    objects.table.insert(id, Entry::new(handle, &stat, create.parent));
+    objects
+        .table
+        .insert(id, Entry::new(handle, &stat, create.parent));
     if Kind::of(stat.st_mode) == Kind::File {
         objects.close(id);
         objects.adopt(id, Kind::File, fd);
@@ -167,7 +204,8 @@ fn has_whiteout(objects: &Objects, dir: &OpenObject, path: &CString, create: &Cr
     let wanted = |mode: u32, device| mode & libc::S_IFMT == libc::S_IFCHR && device == 0;
     let present = rustix::fs::statat(dir, &**path, AtFlags::SYMLINK_NOFOLLOW);
     let is_new = |stat: &Stat| matches!(objects.known(dir.as_fd(), dir.id, path, stat), Ok(None));
-    wanted(create.mode, create.rdev) && present.is_ok_and(|stat| wanted(stat.st_mode, stat.st_rdev) && is_new(&stat))
+    wanted(create.mode, create.rdev)
+        && present.is_ok_and(|stat| wanted(stat.st_mode, stat.st_rdev) && is_new(&stat))
 }
 
 fn create(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
@@ -192,10 +230,18 @@ fn link(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
 }
 
 /// Another name for a known object.
-pub(crate) fn link_into(objects: &Objects, id: ObjectId, dir: &OpenObject, path: &CString) -> Result<(), ApplyError> {
+pub(crate) fn link_into(
+    objects: &Objects,
+    id: ObjectId,
+    dir: &OpenObject,
+    path: &CString,
+) -> Result<(), ApplyError> {
     let object = told("link", objects.any_fd(id))?;
     told("keep", objects.before_name(dir, path))?;
-    told("link", rustix::fs::linkat(&*object, c"", dir, &**path, AtFlags::EMPTY_PATH))
+    told(
+        "link",
+        rustix::fs::linkat(&*object, c"", dir, &**path, AtFlags::EMPTY_PATH),
+    )
 }
 
 fn unlink(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
@@ -203,7 +249,10 @@ fn unlink(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
     let dir = told("unlink", objects.live(name.parent))?;
     let path = name_in(dir.id, &name.name)?;
     let directory = op.flags & op::VARIANT != 0;
-    let stat = told("unlink", rustix::fs::statat(&*dir, &*path, AtFlags::SYMLINK_NOFOLLOW))?;
+    let stat = told(
+        "unlink",
+        rustix::fs::statat(&*dir, &*path, AtFlags::SYMLINK_NOFOLLOW),
+    )?;
     remove(objects, &dir, &path, &stat, directory)?;
     if directory || stat.st_nlink <= 1 {
         objects.removed(op.object, stat.st_ino);
@@ -213,18 +262,29 @@ fn unlink(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
 }
 
 /// Removes a name, unless what it is has to be kept.
-fn remove(objects: &Objects, dir: &OpenObject, path: &CString, stat: &Stat, directory: bool) -> Result<(), ApplyError> {
+fn remove(
+    objects: &Objects,
+    dir: &OpenObject,
+    path: &CString,
+    stat: &Stat,
+    directory: bool,
+) -> Result<(), ApplyError> {
     if directory {
         return match told("unlink", objects.keep_directory(dir, path))? {
             true => Ok(()),
             false => match rustix::fs::unlinkat(dir, &**path, AtFlags::REMOVEDIR) {
-                Err(Errno::NOTEMPTY | Errno::EXIST) => told("unlink", objects.remove_leftovers(dir, path)),
+                Err(Errno::NOTEMPTY | Errno::EXIST) => {
+                    told("unlink", objects.remove_leftovers(dir, path))
+                }
                 other => told("unlink", other),
             },
         };
     }
     told("keep", objects.before_removal(dir, path, stat))?;
-    told("unlink", rustix::fs::unlinkat(dir, &**path, AtFlags::empty()))
+    told(
+        "unlink",
+        rustix::fs::unlinkat(dir, &**path, AtFlags::empty()),
+    )
 }
 
 /// Both names change; what is `replaced` has to be kept.
@@ -242,19 +302,41 @@ fn before_rename(
     }
     // The rename finds nothing in its way then; it would not take anything but a directory for it.
     let source = rustix::fs::statat(from, &**old, AtFlags::SYMLINK_NOFOLLOW).ok();
-    let fits = source.is_some_and(|source| Kind::of(source.st_mode) == Kind::Directory && source.st_ino != stat.st_ino);
-    if fits { told("rename", objects.keep_directory(to, new)).map(drop) } else { Ok(()) }
+    let fits = source.is_some_and(|source| {
+        Kind::of(source.st_mode) == Kind::Directory && source.st_ino != stat.st_ino
+    });
+    if fits {
+        told("rename", objects.keep_directory(to, new)).map(drop)
+    } else {
+        Ok(())
+    }
 }
 
 fn rename(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
     let rename: Rename = body(op)?;
-    let (from, to) = (told("rename", objects.live(rename.from.parent))?, told("rename", objects.live(rename.to.parent))?);
-    let (old, new) = (name_in(from.id, &rename.from.name)?, name_in(to.id, &rename.to.name)?);
+    let (from, to) = (
+        told("rename", objects.live(rename.from.parent))?,
+        told("rename", objects.live(rename.to.parent))?,
+    );
+    let (old, new) = (
+        name_in(from.id, &rename.from.name)?,
+        name_in(to.id, &rename.to.name)?,
+    );
     let replaced = rustix::fs::statat(&*to, &*new, AtFlags::SYMLINK_NOFOLLOW).ok();
-    let replaced = replaced.map(|stat| (stat, objects.known(to.as_fd(), rename.to.parent, &new, &stat)));
+    let replaced = replaced.map(|stat| {
+        (
+            stat,
+            objects.known(to.as_fd(), rename.to.parent, &new, &stat),
+        )
+    });
     let flags = RenameFlags::from_bits_retain(rename.flags & 7);
     let replaces = !flags.intersects(RenameFlags::NOREPLACE | RenameFlags::EXCHANGE);
-    before_rename(objects, (&from, &old), (&to, &new), replaced.as_ref().map(|(stat, _)| stat).filter(|_| replaces))?;
+    before_rename(
+        objects,
+        (&from, &old),
+        (&to, &new),
+        replaced.as_ref().map(|(stat, _)| stat).filter(|_| replaces),
+    )?;
     let renamed = || rustix::fs::renameat_with(&*from, &*old, &*to, &*new, flags);
     match renamed() {
         Err(Errno::NOTEMPTY | Errno::EXIST) if replaces => {
@@ -263,16 +345,21 @@ fn rename(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
         }
         other => told("rename", other)?,
     }
-    if let Some((replaced, Ok(Some(id)))) = replaced.filter(|_| rename.flags & libc::RENAME_EXCHANGE == 0)
+    if let Some((replaced, Ok(Some(id)))) =
+        replaced.filter(|_| rename.flags & libc::RENAME_EXCHANGE == 0)
         && (replaced.st_nlink <= 1 || Kind::of(replaced.st_mode) == Kind::Directory)
         && id != op.object
     {
         objects.removed(id, replaced.st_ino);
     }
     if rename.from.parent == ObjectId::NAMELESS {
-        objects.table.change(op.object, |entry| entry.parent = rename.to.parent);
+        objects
+            .table
+            .change(op.object, |entry| entry.parent = rename.to.parent);
     } else {
-        objects.times.set(rename.from.parent, rename.from.parent_mtime);
+        objects
+            .times
+            .set(rename.from.parent, rename.from.parent_mtime);
     }
     objects.times.set(rename.to.parent, rename.to.parent_mtime);
     Ok(Touched::Objects(vec![from, to]))
@@ -282,7 +369,14 @@ fn setattr(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> 
     let attr: SetAttr = body(op)?;
     let _held = objects.locks.one(op.object);
     let sized = op.aux & op::ATTR_SIZE != 0;
-    let live = told("setattr", if sized { objects.live(op.object) } else { objects.any_fd(op.object) })?;
+    let live = told(
+        "setattr",
+        if sized {
+            objects.live(op.object)
+        } else {
+            objects.any_fd(op.object)
+        },
+    )?;
     told("keep", objects.before_attributes(&*live))?;
     if sized {
         // What a call that failed has left behind also tells the size, of files that cannot be changed as well.
@@ -294,8 +388,14 @@ fn setattr(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> 
         }
     }
     if op.aux & op::ATTR_OWNER_MODE != 0 {
-        let stat = told("setattr", rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH))?;
-        told("setattr", own(live.as_fd(), &stat, attr.uid, attr.gid, attr.mode))?;
+        let stat = told(
+            "setattr",
+            rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH),
+        )?;
+        told(
+            "setattr",
+            own(live.as_fd(), &stat, attr.uid, attr.gid, attr.mode),
+        )?;
     }
     if op.aux & op::ATTR_MTIME != 0 {
         objects.times.take(op.object);
@@ -310,7 +410,10 @@ fn setattr(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> 
 fn touched_if_open(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
     let kind = objects.table.look(op.object, |entry| entry.kind);
     if op.flags & op::STABLE != 0 && matches!(kind, Some(Kind::File | Kind::Directory)) {
-        return Ok(Touched::Objects(vec![told("open", objects.live(op.object))?]));
+        return Ok(Touched::Objects(vec![told(
+            "open",
+            objects.live(op.object),
+        )?]));
     }
     Ok(Touched::Nothing)
 }
@@ -321,7 +424,10 @@ fn xattr(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
     let name = told("xattr", cstr(OsStr::from_bytes(&xattr.name)))?;
     told("keep", objects.before_attributes(&*object))?;
     if op.kind == kind::SETXATTR {
-        told("setxattr", sys::set_xattr(object.as_fd(), &name, op.payload, 0))?;
+        told(
+            "setxattr",
+            sys::set_xattr(object.as_fd(), &name, op.payload, 0),
+        )?;
     } else {
         match sys::remove_xattr(object.as_fd(), &name) {
             // An ACL that says no more than the mode is no attribute: gone already.
@@ -330,8 +436,14 @@ fn xattr(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
         }
     }
     if object.kind != Kind::Symlink {
-        let stat = told("xattr", rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH))?;
-        told("xattr", own(object.as_fd(), &stat, stat.st_uid, stat.st_gid, xattr.mode))?;
+        let stat = told(
+            "xattr",
+            rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH),
+        )?;
+        told(
+            "xattr",
+            own(object.as_fd(), &stat, stat.st_uid, stat.st_gid, xattr.mode),
+        )?;
     }
     touched_if_open(objects, op)
 }
@@ -345,7 +457,10 @@ fn flags(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
     let mut data = flags.data.into_vec();
     data.resize(data.len().max(28), 0);
     let _still = flags::still();
-    told("flags", sys::inode_flags(live.as_fd(), flags.call, &mut data))?;
+    told(
+        "flags",
+        sys::inode_flags(live.as_fd(), flags.call, &mut data),
+    )?;
     objects.close(op.object);
     touched_if_open(objects, op)
 }
@@ -354,7 +469,10 @@ fn fsync(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
     if op.flags & op::VARIANT == 0 {
         told("fsync", objects.write_time(op.object))?;
     }
-    Ok(Touched::Objects(vec![told("fsync", objects.live(op.object))?]))
+    Ok(Touched::Objects(vec![told(
+        "fsync",
+        objects.live(op.object),
+    )?]))
 }
 
 #[cfg(test)]
@@ -371,13 +489,26 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         std::fs::create_dir(temp.path().join(HIDDEN)).unwrap();
         std::fs::write(temp.path().join("file"), "").unwrap();
-        let open = |path: &std::path::Path| rustix::fs::open(path, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
+        let open = |path: &std::path::Path| {
+            rustix::fs::open(path, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap()
+        };
         let objects = Objects::new(open(temp.path())).unwrap();
         let stat = rustix::fs::statat(objects.root(), c"file", AtFlags::empty()).unwrap();
-        let file = objects.identify(objects.root(), ObjectId::ROOT, c"file", &stat).unwrap();
-        let mut target = Target::new(&objects, &open(&temp.path().join(HIDDEN)), Exclude::default(), None).unwrap();
-        let name =
-            |name: &str| Name { parent: ObjectId::ROOT, name: Bytes::from(name.as_bytes().to_vec()), parent_mtime: Stamp::default() };
+        let file = objects
+            .identify(objects.root(), ObjectId::ROOT, c"file", &stat)
+            .unwrap();
+        let mut target = Target::new(
+            &objects,
+            &open(&temp.path().join(HIDDEN)),
+            Exclude::default(),
+            None,
+        )
+        .unwrap();
+        let name = |name: &str| Name {
+            parent: ObjectId::ROOT,
+            name: Bytes::from(name.as_bytes().to_vec()),
+            parent_mtime: Stamp::default(),
+        };
         let create = || Create {
             parent: ObjectId::ROOT,
             name: name(HIDDEN).name,
@@ -390,26 +521,66 @@ mod tests {
             parent_mtime: Stamp::default(),
         };
         let other = ObjectId(99);
-        let moved = |from, to| Op::new(kind::RENAME, file).body(&Rename { from: name(from), to: name(to), flags: 0 });
+        let moved = |from, to| {
+            Op::new(kind::RENAME, file).body(&Rename {
+                from: name(from),
+                to: name(to),
+                flags: 0,
+            })
+        };
         let ops = [
             Op::new(kind::CREATE, other).body(&create()),
             Op::new(kind::LINK, file).body(&name(HIDDEN)),
-            Op { flags: op::VARIANT, ..Op::new(kind::UNLINK, other).body(&name(HIDDEN)) },
+            Op {
+                flags: op::VARIANT,
+                ..Op::new(kind::UNLINK, other).body(&name(HIDDEN))
+            },
             moved(HIDDEN, "mine"),
             moved("file", HIDDEN),
             Op::new(kind::PARK, other).body(&name(HIDDEN)),
             Op::new(kind::PLACE, other).body(&create()),
-            Op { flags: op::FIRST, ..Op::new(kind::SYNC_NAMES, ObjectId::ROOT).body(&SyncNames { entries: vec![(other, create())] }) },
+            Op {
+                flags: op::FIRST,
+                ..Op::new(kind::SYNC_NAMES, ObjectId::ROOT).body(&SyncNames {
+                    entries: vec![(other, create())],
+                })
+            },
         ];
         for op in ops {
-            let Op { kind, flags, object, offset, mtime, aux, ref body, payload } = op;
-            let incoming = Incoming { kind, flags, object, offset, mtime, aux, body, payload };
+            let Op {
+                kind,
+                flags,
+                object,
+                offset,
+                mtime,
+                aux,
+                ref body,
+                payload,
+            } = op;
+            let incoming = Incoming {
+                kind,
+                flags,
+                object,
+                offset,
+                mtime,
+                aux,
+                body,
+                payload,
+            };
             let outcomes = match kind {
-                kind::PARK | kind::PLACE | kind::SYNC_NAMES => vec![target.step(&objects, &incoming)],
-                _ => vec![apply(&objects, &incoming).map(drop), target.live(&objects, &incoming).map(drop)],
+                kind::PARK | kind::PLACE | kind::SYNC_NAMES => {
+                    vec![target.step(&objects, &incoming)]
+                }
+                _ => vec![
+                    apply(&objects, &incoming).map(drop),
+                    target.live(&objects, &incoming).map(drop),
+                ],
             };
             for outcome in outcomes {
-                assert!(matches!(outcome, Err(ApplyError::Nonsense(_))), "{kind}: {outcome:?}");
+                assert!(
+                    matches!(outcome, Err(ApplyError::Nonsense(_))),
+                    "{kind}: {outcome:?}"
+                );
             }
             assert!(temp.path().join(HIDDEN).is_dir() && temp.path().join("file").exists());
         }

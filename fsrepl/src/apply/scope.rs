@@ -27,12 +27,18 @@ pub struct Plan {
 impl Plan {
     /// Compares all names and attributes, and the content of all files.
     pub fn everything() -> Plan {
-        Plan { dirty: DirtySet::everything(), hash: true }
+        Plan {
+            dirty: DirtySet::everything(),
+            hash: true,
+        }
     }
 
     /// Compares what either side has marked since both were equal.
     pub fn changed(here: &DirtySet, there: &DirtySet) -> Plan {
-        Plan { dirty: here.union(there), hash: true }
+        Plan {
+            dirty: here.union(there),
+            hash: true,
+        }
     }
 }
 
@@ -53,17 +59,26 @@ impl Marks {
             Level::All => self.all = true,
             Level::Group | Level::Region => {
                 let bits = (last.0 - first.0 + 1).trailing_zeros();
-                let place = self.spans.iter().position(|(have, _)| *have == bits).unwrap_or_else(|| {
-                    self.spans.push((bits, FxHashSet::default()));
-                    self.spans.len() - 1
-                });
+                let place = self
+                    .spans
+                    .iter()
+                    .position(|(have, _)| *have == bits)
+                    .unwrap_or_else(|| {
+                        self.spans.push((bits, FxHashSet::default()));
+                        self.spans.len() - 1
+                    });
                 self.spans[place].1.insert(first.0 >> bits);
             }
         }
     }
 
     fn has(&self, id: ObjectId) -> bool {
-        self.all || self.objects.contains(&id.0) || self.spans.iter().any(|(bits, spans)| spans.contains(&(id.0 >> bits)))
+        self.all
+            || self.objects.contains(&id.0)
+            || self
+                .spans
+                .iter()
+                .any(|(bits, spans)| spans.contains(&(id.0 >> bits)))
     }
 }
 
@@ -101,13 +116,20 @@ impl Scope {
         };
         for key in plan.dirty.keys() {
             match (key.aspect(), key.level()) {
-                (Aspect::Content, Level::Extent) => scope.extents.entry(key.objects().0.0).or_default().push(key.bytes().0),
+                (Aspect::Content, Level::Extent) => scope
+                    .extents
+                    .entry(key.objects().0.0)
+                    .or_default()
+                    .push(key.bytes().0),
                 (Aspect::Content, _) => scope.content.add(key),
                 (Aspect::Entries, _) => scope.entries.add(key),
                 (Aspect::Attrs, _) => scope.attrs.add(key),
             }
         }
-        scope.extents.values_mut().for_each(|extents| extents.sort_unstable());
+        scope
+            .extents
+            .values_mut()
+            .for_each(|extents| extents.sort_unstable());
         scope
     }
 
@@ -178,7 +200,11 @@ impl Ongoing {
 
     /// Asks the scope of session `epoch`, if there is one.
     pub(super) fn ask<T>(&self, epoch: u32, ask: impl FnOnce(&Scope) -> T) -> Option<T> {
-        self.scope.read().as_ref().filter(|scope| scope.epoch == epoch).map(|scope| ask(scope))
+        self.scope
+            .read()
+            .as_ref()
+            .filter(|scope| scope.epoch == epoch)
+            .map(|scope| ask(scope))
     }
 
     /// Nothing moves directories until this is dropped.
@@ -237,7 +263,11 @@ impl Cursors {
 
     /// The file's size or holes changed. Whether the secondary must be told.
     pub fn laid_out(&self, id: ObjectId) -> bool {
-        self.files.lock().get_mut(&id.0).map(|cursor| cursor.blind = true).is_some()
+        self.files
+            .lock()
+            .get_mut(&id.0)
+            .map(|cursor| cursor.blind = true)
+            .is_some()
     }
 }
 
@@ -249,7 +279,13 @@ mod tests {
     const DIR: ObjectId = ObjectId(5000);
 
     fn scope(keys: &[MarkKey]) -> Scope {
-        Scope::new(1, &Plan { dirty: DirtySet::new(keys.iter().copied(), ObjectId(10_000)), hash: true })
+        Scope::new(
+            1,
+            &Plan {
+                dirty: DirtySet::new(keys.iter().copied(), ObjectId(10_000)),
+                hash: true,
+            },
+        )
     }
 
     #[test]
@@ -259,19 +295,33 @@ mod tests {
             MarkKey::object(Aspect::Entries, DIR).at(Level::Group),
             MarkKey::object(Aspect::Attrs, ObjectId(7)),
         ]);
-        assert!(scope.content(FILE, Kind::File) && !scope.unknown(FILE) && scope.extents(FILE) == [3 * crate::limits::JOURNAL_EXTENT]);
+        assert!(
+            scope.content(FILE, Kind::File)
+                && !scope.unknown(FILE)
+                && scope.extents(FILE) == [3 * crate::limits::JOURNAL_EXTENT]
+        );
         assert!(!scope.content(ObjectId(101), Kind::File));
         let neighbour = ObjectId(DIR.0 & !255);
-        assert!(scope.names(DIR) && scope.names(neighbour) && !scope.names(ObjectId(neighbour.0 - 1)));
+        assert!(
+            scope.names(DIR) && scope.names(neighbour) && !scope.names(ObjectId(neighbour.0 - 1))
+        );
         // A file in a group of marked directories is none of them.
         assert!(scope.content(neighbour, Kind::Directory) && !scope.content(neighbour, Kind::File));
-        assert!(scope.content(ObjectId(7), Kind::Symlink) && !scope.names(ObjectId(7)) && !scope.unknown(ObjectId(7)));
+        assert!(
+            scope.content(ObjectId(7), Kind::Symlink)
+                && !scope.names(ObjectId(7))
+                && !scope.unknown(ObjectId(7))
+        );
     }
 
     #[test]
     fn young_and_doubted_objects_are_unknown() {
         let scope = scope(&[]);
-        assert!(!scope.unknown(ObjectId(10_000)) && scope.unknown(ObjectId(10_001)) && scope.names(ObjectId(10_001)));
+        assert!(
+            !scope.unknown(ObjectId(10_000))
+                && scope.unknown(ObjectId(10_001))
+                && scope.names(ObjectId(10_001))
+        );
         assert!(!scope.names(DIR));
         scope.doubt(DIR);
         assert!(scope.names(DIR) && scope.content(DIR, Kind::Directory));

@@ -38,7 +38,8 @@ impl Caller {
         if self.uid != Caller::UNNAMED {
             return self;
         }
-        let (uid, gid) = crate::objects::credentials::ids_of(self.pid).unwrap_or(Caller::UNPRIVILEGED);
+        let (uid, gid) =
+            crate::objects::credentials::ids_of(self.pid).unwrap_or(Caller::UNPRIVILEGED);
         Caller { uid, gid, ..self }
     }
 }
@@ -86,7 +87,10 @@ pub struct Volume {
 pub(super) struct Tracked<'a>(Option<activity_log::LoggedOp<'a>>);
 
 impl Tracked<'_> {
-    fn mark(&self, mark: impl FnOnce(&activity_log::LoggedOp<'_>) -> std::io::Result<()>) -> Sys<()> {
+    fn mark(
+        &self,
+        mark: impl FnOnce(&activity_log::LoggedOp<'_>) -> std::io::Result<()>,
+    ) -> Sys<()> {
         let Some(op) = &self.0 else { return Ok(()) };
         mark(op).map_err(|why| {
             tracing::error!(%why, "change tracking cannot be written: the change is refused");
@@ -103,7 +107,11 @@ impl Tracked<'_> {
     }
 
     pub(super) fn keys(&self, keys: &[MarkKey]) -> Sys<()> {
-        if keys.is_empty() { Ok(()) } else { self.mark(|op| op.mark_keys(keys.iter().copied())) }
+        if keys.is_empty() {
+            Ok(())
+        } else {
+            self.mark(|op| op.mark_keys(keys.iter().copied()))
+        }
     }
 
     pub(super) fn attrs(&self, id: ObjectId) -> Sys<()> {
@@ -132,12 +140,24 @@ impl Volume {
     /// Without replication and change tracking, until those are set.
     pub fn new(objects: Objects, exclude: Exclude) -> Volume {
         let (arrivals, cursors, ongoing) = Default::default();
-        Volume { objects, exclude, activity_log: None, sink: None, arrivals, cursors, ongoing }
+        Volume {
+            objects,
+            exclude,
+            activity_log: None,
+            sink: None,
+            arrivals,
+            cursors,
+            ongoing,
+        }
     }
 
     /// Begins an operation.
     pub(super) fn track(&self) -> Tracked<'_> {
-        Tracked(self.activity_log.as_ref().map(|activity_log| activity_log.begin()))
+        Tracked(
+            self.activity_log
+                .as_ref()
+                .map(|activity_log| activity_log.begin()),
+        )
     }
 
     /// The disk refused to keep something: whatever is marked now stays marked in this run.
@@ -146,12 +166,22 @@ impl Volume {
     }
 
     /// Hands the outcome of a local change on. The caller holds the locks of the objects concerned.
-    pub(super) fn send(&self, local: bool, done: Done, make: impl Fn(Option<u32>) -> Option<Op<'static>>) -> Seq {
+    pub(super) fn send(
+        &self,
+        local: bool,
+        done: Done,
+        make: impl Fn(Option<u32>) -> Option<Op<'static>>,
+    ) -> Seq {
         self.send_data(local, done, &make)
     }
 
     /// As [`Volume::send`], for operations that carry borrowed data.
-    pub(super) fn send_data<'a>(&self, local: bool, done: Done, make: &dyn Fn(Option<u32>) -> Option<Op<'a>>) -> Seq {
+    pub(super) fn send_data<'a>(
+        &self,
+        local: bool,
+        done: Done,
+        make: &dyn Fn(Option<u32>) -> Option<Op<'a>>,
+    ) -> Seq {
         match &self.sink {
             Some(sink) if !local => sink.submit(done, make),
             _ => {
@@ -180,18 +210,32 @@ impl Volume {
 
     /// Whether the secondary of sync session `epoch` knows the names in `dir`.
     pub(crate) fn names_known(&self, dir: ObjectId, epoch: u32) -> bool {
-        match self.objects.table.look(dir, |entry| entry.names_epoch == epoch) {
+        match self
+            .objects
+            .table
+            .look(dir, |entry| entry.names_epoch == epoch)
+        {
             Some(true) => true,
-            Some(false) => self.ongoing.ask(epoch, |scope| !scope.names(dir)).unwrap_or(false),
+            Some(false) => self
+                .ongoing
+                .ask(epoch, |scope| !scope.names(dir))
+                .unwrap_or(false),
             None => false,
         }
     }
 
     /// Whether the secondary of sync session `epoch` has the content and the attributes of `id`.
     pub(crate) fn content_known(&self, id: ObjectId, epoch: u32) -> bool {
-        match self.objects.table.look(id, |entry| (entry.content_epoch == epoch, entry.kind)) {
+        match self
+            .objects
+            .table
+            .look(id, |entry| (entry.content_epoch == epoch, entry.kind))
+        {
             Some((true, _)) => true,
-            Some((false, kind)) => self.ongoing.ask(epoch, |scope| !scope.content(id, kind)).unwrap_or(false),
+            Some((false, kind)) => self
+                .ongoing
+                .ask(epoch, |scope| !scope.content(id, kind))
+                .unwrap_or(false),
             None => false,
         }
     }
@@ -199,7 +243,11 @@ impl Volume {
     /// Whether the secondary of sync session `epoch` has the file `id`, and changes of its data can be applied
     /// there although marked parts of it differ.
     pub(crate) fn data_known(&self, id: ObjectId, epoch: u32) -> bool {
-        self.content_known(id, epoch) || self.ongoing.ask(epoch, |scope| !scope.unknown(id)).unwrap_or(false)
+        self.content_known(id, epoch)
+            || self
+                .ongoing
+                .ask(epoch, |scope| !scope.unknown(id))
+                .unwrap_or(false)
     }
 
     /// The secondary of sync session `epoch` has nothing of this object, whatever the plan says, and the resync looks after it.
@@ -221,15 +269,28 @@ impl Volume {
         let live = self.objects.live(dir)?;
         crate::objects::credentials::as_root();
         let handle = sys::name_to_handle(live.as_fd(), c"..")?;
-        let hint = self.objects.table.look(dir, |entry| entry.parent).unwrap_or(ObjectId::ROOT);
-        if self.objects.table.look(hint, |entry| entry.handle == handle) == Some(true) {
+        let hint = self
+            .objects
+            .table
+            .look(dir, |entry| entry.parent)
+            .unwrap_or(ObjectId::ROOT);
+        if self
+            .objects
+            .table
+            .look(hint, |entry| entry.handle == handle)
+            == Some(true)
+        {
             return Ok(hint);
         }
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let above = rustix::fs::openat(&*live, c"..", flags, Mode::empty())?;
         let stat = rustix::fs::statat(&above, c"", AtFlags::EMPTY_PATH)?;
-        let parent = self.objects.identify(above.as_fd(), ObjectId::ROOT, c"", &stat)?;
-        self.objects.table.change(dir, |entry| entry.parent = parent);
+        let parent = self
+            .objects
+            .identify(above.as_fd(), ObjectId::ROOT, c"", &stat)?;
+        self.objects
+            .table
+            .change(dir, |entry| entry.parent = parent);
         Ok(parent)
     }
 
@@ -273,9 +334,17 @@ impl Volume {
     /// The nearest directory from `dir` upwards whose own place the secondary of the running resync does not
     /// know: there it may be anywhere, even below what is about to be moved into `dir`.
     pub(super) fn loose(&self, dir: ObjectId) -> Option<ObjectId> {
-        let scope = self.ongoing.scope.read().clone().filter(|scope| !scope.everything)?;
+        let scope = self
+            .ongoing
+            .scope
+            .read()
+            .clone()
+            .filter(|scope| !scope.everything)?;
         let chain = self.chain(dir).ok()?;
-        chain.windows(2).find(|pair| !self.names_known(pair[1], scope.epoch)).map(|pair| pair[0])
+        chain
+            .windows(2)
+            .find(|pair| !self.names_known(pair[1], scope.epoch))
+            .map(|pair| pair[0])
     }
 
     /// Whether this object is a directory.

@@ -23,10 +23,16 @@ fn time(sec: i64, nsec: i64) -> SystemTime {
 /// so many nanoseconds *before* the epoch, while the kernel counts nanoseconds forwards: taken back here.
 pub fn stamp(time: SystemTime) -> Stamp {
     match time.duration_since(UNIX_EPOCH) {
-        Ok(after) => Stamp { sec: after.as_secs() as i64, nsec: after.subsec_nanos() },
+        Ok(after) => Stamp {
+            sec: after.as_secs() as i64,
+            nsec: after.subsec_nanos(),
+        },
         Err(before) => {
             let before = before.duration();
-            Stamp { sec: -(before.as_secs() as i64), nsec: before.subsec_nanos() }
+            Stamp {
+                sec: -(before.as_secs() as i64),
+                nsec: before.subsec_nanos(),
+            }
         }
     }
 }
@@ -34,11 +40,20 @@ pub fn stamp(time: SystemTime) -> Stamp {
 /// Argument of utimensat(2).
 pub fn timespec(time: Option<TimeOrNow>) -> Timespec {
     match time {
-        None => Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT as _ },
-        Some(TimeOrNow::Now) => Timespec { tv_sec: 0, tv_nsec: UTIME_NOW as _ },
+        None => Timespec {
+            tv_sec: 0,
+            tv_nsec: UTIME_OMIT as _,
+        },
+        Some(TimeOrNow::Now) => Timespec {
+            tv_sec: 0,
+            tv_nsec: UTIME_NOW as _,
+        },
         Some(TimeOrNow::SpecificTime(time)) => {
             let stamp = stamp(time);
-            Timespec { tv_sec: stamp.sec, tv_nsec: stamp.nsec as _ }
+            Timespec {
+                tv_sec: stamp.sec,
+                tv_nsec: stamp.nsec as _,
+            }
         }
     }
 }
@@ -65,7 +80,10 @@ pub fn rdev(dev: u64) -> u32 {
 
 /// Device number from the kernel's 32-bit form.
 pub fn device(rdev: u32) -> u64 {
-    rustix::fs::makedev((rdev >> 8) & 0xfff, (rdev & 0xff) | ((rdev >> 12) & 0xf_ff00))
+    rustix::fs::makedev(
+        (rdev >> 8) & 0xfff,
+        (rdev & 0xff) | ((rdev >> 12) & 0xf_ff00),
+    )
 }
 
 /// Attributes for the kernel.
@@ -116,8 +134,19 @@ mod tests {
 
     #[test]
     fn times_before_1970_survive() {
-        for (sec, nsec) in [(0, 0), (-1, 0), (-1, 1), (-2, 999_999_999), (5, 7), (-4_000_000_000, 123)] {
-            let given = if sec < 0 { UNIX_EPOCH - Duration::new(-sec as u64, nsec) } else { UNIX_EPOCH + Duration::new(sec as u64, nsec) };
+        for (sec, nsec) in [
+            (0, 0),
+            (-1, 0),
+            (-1, 1),
+            (-2, 999_999_999),
+            (5, 7),
+            (-4_000_000_000, 123),
+        ] {
+            let given = if sec < 0 {
+                UNIX_EPOCH - Duration::new(-sec as u64, nsec)
+            } else {
+                UNIX_EPOCH + Duration::new(sec as u64, nsec)
+            };
             assert_eq!(stamp(given), Stamp { sec, nsec });
         }
     }

@@ -10,9 +10,11 @@ use crate::limits::{FLUSH_QUEUE, FLUSH_THREADS, FUSE_MAX_WRITE, KERNEL_TTL};
 use crate::sys::Sys;
 use crossbeam::channel::{Sender, TrySendError, bounded};
 use fuser::{
-    BsdFileFlags, CopyFileRangeFlags, Errno as FuseErrno, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, IoctlFlags,
-    KernelConfig, LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty,
-    ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    BsdFileFlags, CopyFileRangeFlags, Errno as FuseErrno, FileHandle, Filesystem, FopenFlags,
+    Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenFlags, RenameFlags,
+    ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
+    ReplyIoctl, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow,
+    WriteFlags,
 };
 use std::cell::RefCell;
 use std::ffi::OsStr;
@@ -57,7 +59,11 @@ fn id(ino: INodeNo) -> ObjectId {
 }
 
 fn caller(request: &Request) -> Caller {
-    Caller { uid: request.uid(), gid: request.gid(), pid: request.pid() }
+    Caller {
+        uid: request.uid(),
+        gid: request.gid(),
+        pid: request.pid(),
+    }
 }
 
 fn span(request: &Request, ino: INodeNo) -> tracing::span::EnteredSpan {
@@ -65,7 +71,11 @@ fn span(request: &Request, ino: INodeNo) -> tracing::span::EnteredSpan {
 }
 
 fn transfer(ino: INodeNo, offset: u64, flags: OpenFlags) -> Transfer {
-    Transfer { id: id(ino), offset, direct: flags.0 & libc::O_DIRECT != 0 }
+    Transfer {
+        id: id(ino),
+        offset,
+        direct: flags.0 & libc::O_DIRECT != 0,
+    }
 }
 
 fn end_entry(reply: ReplyEntry) -> impl FnOnce(Sys<Found>) + Send + 'static {
@@ -100,7 +110,12 @@ fn answer_xattr(size: u32, reply: ReplyXattr, get: impl FnOnce(&mut [u8]) -> Sys
 
 impl Device {
     pub(super) fn new(bridge: Arc<Bridge>, threads: usize, ring: bool) -> std::io::Result<Device> {
-        Ok(Device { direct: Arc::new(Direct::new(&bridge)?), flushers: Flushers::new(threads), bridge, ring })
+        Ok(Device {
+            direct: Arc::new(Direct::new(&bridge)?),
+            flushers: Flushers::new(threads),
+            bridge,
+            ring,
+        })
     }
 
     /// A request whose answer may wait for the secondary: afterwards this thread reads acknowledgements, for everybody.
@@ -122,12 +137,28 @@ impl Device {
 
 impl Filesystem for Device {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
-        let ring = self.ring && config.add_capabilities(InitFlags::FUSE_OVER_IO_URING).is_ok();
-        let _ = self.bridge.transport.set(if ring { Transport::IoUring } else { Transport::Device });
-        if self.bridge.idmap && config.add_capabilities(InitFlags::FUSE_ALLOW_IDMAP).is_err() {
-            tracing::warn!("idmapped mounts of this directory will be refused, all else works: they need Linux 6.12 or newer");
+        let ring = self.ring
+            && config
+                .add_capabilities(InitFlags::FUSE_OVER_IO_URING)
+                .is_ok();
+        let _ = self.bridge.transport.set(if ring {
+            Transport::IoUring
+        } else {
+            Transport::Device
+        });
+        if self.bridge.idmap
+            && config
+                .add_capabilities(InitFlags::FUSE_ALLOW_IDMAP)
+                .is_err()
+        {
+            tracing::warn!(
+                "idmapped mounts of this directory will be refused, all else works: they need Linux 6.12 or newer"
+            );
         }
-        for wanted in WANTED.into_iter().filter(|wanted| !ring || *wanted != InitFlags::FUSE_ASYNC_DIO) {
+        for wanted in WANTED
+            .into_iter()
+            .filter(|wanted| !ring || *wanted != InitFlags::FUSE_ASYNC_DIO)
+        {
             if config.add_capabilities(wanted).is_err() {
                 tracing::debug!(?wanted, "this kernel does not offer it");
             }
@@ -141,7 +172,11 @@ impl Filesystem for Device {
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let _span = span(request, parent);
         match self.bridge.lookup(id(parent), name) {
-            Ok(found) => reply.entry(&KERNEL_TTL, &found.map_or_else(absent, |(id, stat)| attr(id, &stat)), Generation(0)),
+            Ok(found) => reply.entry(
+                &KERNEL_TTL,
+                &found.map_or_else(absent, |(id, stat)| attr(id, &stat)),
+                Generation(0),
+            ),
             Err(why) => reply.error(errno(why)),
         }
     }
@@ -150,7 +185,13 @@ impl Filesystem for Device {
         self.bridge.volume.objects.forget_lookups(id(ino), lookups);
     }
 
-    fn getattr(&self, request: &Request, ino: INodeNo, _handle: Option<FileHandle>, reply: ReplyAttr) {
+    fn getattr(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        _handle: Option<FileHandle>,
+        reply: ReplyAttr,
+    ) {
         let _span = span(request, ino);
         match self.bridge.volume.stat(id(ino)) {
             Ok(stat) => reply.attr(&KERNEL_TTL, &attr(id(ino), &stat)),
@@ -176,14 +217,24 @@ impl Filesystem for Device {
         _flags: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        let times = (atime.is_some() || mtime.is_some()).then(|| (timespec(atime), timespec(mtime)));
-        let wish = Wish { mode, uid, gid, size, times, mtime: mtime.is_some() };
+        let times =
+            (atime.is_some() || mtime.is_some()).then(|| (timespec(atime), timespec(mtime)));
+        let wish = Wish {
+            mode,
+            uid,
+            gid,
+            size,
+            times,
+            mtime: mtime.is_some(),
+        };
         let id = id(ino);
         self.change(request, ino, |bridge| {
-            bridge.volume.setattr(caller(request), id, wish, move |result| match result {
-                Ok(stat) => reply.attr(&KERNEL_TTL, &attr(id, &stat)),
-                Err(why) => reply.error(errno(why)),
-            })
+            bridge
+                .volume
+                .setattr(caller(request), id, wish, move |result| match result {
+                    Ok(stat) => reply.attr(&KERNEL_TTL, &attr(id, &stat)),
+                    Err(why) => reply.error(errno(why)),
+                })
         });
     }
 
@@ -195,29 +246,84 @@ impl Filesystem for Device {
         }
     }
 
-    fn mknod(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, rdev: u32, reply: ReplyEntry) {
-        let new = New { parent: id(parent), name, mode, umask, rdev: attr::device(rdev), target: None };
-        self.change(request, parent, |bridge| bridge.create(caller(request), new, end_entry(reply)));
+    fn mknod(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        rdev: u32,
+        reply: ReplyEntry,
+    ) {
+        let new = New {
+            parent: id(parent),
+            name,
+            mode,
+            umask,
+            rdev: attr::device(rdev),
+            target: None,
+        };
+        self.change(request, parent, |bridge| {
+            bridge.create(caller(request), new, end_entry(reply))
+        });
     }
 
-    fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
+    fn mkdir(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        reply: ReplyEntry,
+    ) {
         let mode = mode & 0o7777 | libc::S_IFDIR;
-        let new = New { parent: id(parent), name, mode, umask, rdev: 0, target: None };
-        self.change(request, parent, |bridge| bridge.create(caller(request), new, end_entry(reply)));
+        let new = New {
+            parent: id(parent),
+            name,
+            mode,
+            umask,
+            rdev: 0,
+            target: None,
+        };
+        self.change(request, parent, |bridge| {
+            bridge.create(caller(request), new, end_entry(reply))
+        });
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.change(request, parent, |bridge| bridge.unlink(id(parent), name, false, end_empty(reply)));
+        self.change(request, parent, |bridge| {
+            bridge.unlink(id(parent), name, false, end_empty(reply))
+        });
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.change(request, parent, |bridge| bridge.unlink(id(parent), name, true, end_empty(reply)));
+        self.change(request, parent, |bridge| {
+            bridge.unlink(id(parent), name, true, end_empty(reply))
+        });
     }
 
-    fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        reply: ReplyEntry,
+    ) {
         let mode = libc::S_IFLNK | 0o777;
-        let new = New { parent: id(parent), name, mode, umask: 0, rdev: 0, target: Some(target.as_os_str()) };
-        self.change(request, parent, |bridge| bridge.create(caller(request), new, end_entry(reply)));
+        let new = New {
+            parent: id(parent),
+            name,
+            mode,
+            umask: 0,
+            rdev: 0,
+            target: Some(target.as_os_str()),
+        };
+        self.change(request, parent, |bridge| {
+            bridge.create(caller(request), new, end_entry(reply))
+        });
     }
 
     fn rename(
@@ -230,11 +336,27 @@ impl Filesystem for Device {
         flags: RenameFlags,
         reply: ReplyEmpty,
     ) {
-        self.change(request, parent, |bridge| bridge.rename((id(parent), name), (id(newparent), newname), flags.bits(), end_empty(reply)));
+        self.change(request, parent, |bridge| {
+            bridge.rename(
+                (id(parent), name),
+                (id(newparent), newname),
+                flags.bits(),
+                end_empty(reply),
+            )
+        });
     }
 
-    fn link(&self, request: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
-        self.change(request, ino, |bridge| bridge.link(id(ino), id(newparent), newname, end_entry(reply)));
+    fn link(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        newparent: INodeNo,
+        newname: &OsStr,
+        reply: ReplyEntry,
+    ) {
+        self.change(request, ino, |bridge| {
+            bridge.link(id(ino), id(newparent), newname, end_entry(reply))
+        });
     }
 
     /// "Not implemented" tells the kernel never to ask again: opens and closes cost nothing, and everything
@@ -247,13 +369,35 @@ impl Filesystem for Device {
         reply.error(FuseErrno::ENOSYS);
     }
 
-    fn create(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, _flags: i32, reply: ReplyCreate) {
+    fn create(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        _flags: i32,
+        reply: ReplyCreate,
+    ) {
         let mode = mode & 0o7777 | libc::S_IFREG;
-        let new = New { parent: id(parent), name, mode, umask, rdev: 0, target: None };
+        let new = New {
+            parent: id(parent),
+            name,
+            mode,
+            umask,
+            rdev: 0,
+            target: None,
+        };
         self.change(request, parent, |bridge| {
             bridge.create(caller(request), new, move |found| match found {
                 Ok((id, stat)) => {
-                    reply.created(&KERNEL_TTL, &attr(id, &stat), Generation(0), FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE);
+                    reply.created(
+                        &KERNEL_TTL,
+                        &attr(id, &stat),
+                        Generation(0),
+                        FileHandle(0),
+                        FopenFlags::FOPEN_KEEP_CACHE,
+                    );
                 }
                 Err(why) => reply.error(errno(why)),
             })
@@ -277,7 +421,10 @@ impl Filesystem for Device {
             if buffer.len() < size {
                 buffer.resize(size, 0);
             }
-            match self.bridge.read(transfer(ino, offset, flags), &mut buffer[..size]) {
+            match self
+                .bridge
+                .read(transfer(ino, offset, flags), &mut buffer[..size])
+            {
                 Ok(got) => reply.data(&buffer[..got]),
                 Err(why) => reply.error(errno(why)),
             }
@@ -303,39 +450,87 @@ impl Filesystem for Device {
             (Ok(written), Some(direct)) => direct.answer(at, written, reply),
             (result, _) => end_write(reply)(result),
         };
-        self.change(request, ino, |bridge| bridge.write(caller(request), at, data, write_flags, done));
+        self.change(request, ino, |bridge| {
+            bridge.write(caller(request), at, data, write_flags, done)
+        });
     }
 
     /// Nothing is buffered between write and flush; "not implemented" spares the kernel the question.
-    fn flush(&self, _request: &Request, _ino: INodeNo, _handle: FileHandle, _owner: LockOwner, reply: ReplyEmpty) {
+    fn flush(
+        &self,
+        _request: &Request,
+        _ino: INodeNo,
+        _handle: FileHandle,
+        _owner: LockOwner,
+        reply: ReplyEmpty,
+    ) {
         reply.error(FuseErrno::ENOSYS);
     }
 
-    fn fsync(&self, request: &Request, ino: INodeNo, _handle: FileHandle, datasync: bool, reply: ReplyEmpty) {
+    fn fsync(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        _handle: FileHandle,
+        datasync: bool,
+        reply: ReplyEmpty,
+    ) {
         self.flush(request, ino, datasync, reply);
     }
 
-    fn fsyncdir(&self, request: &Request, ino: INodeNo, _handle: FileHandle, datasync: bool, reply: ReplyEmpty) {
+    fn fsyncdir(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        _handle: FileHandle,
+        datasync: bool,
+        reply: ReplyEmpty,
+    ) {
         self.flush(request, ino, datasync, reply);
     }
 
-    fn readdir(&self, request: &Request, ino: INodeNo, _handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
+    fn readdir(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        _handle: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectory,
+    ) {
         let _span = span(request, ino);
-        let read =
-            self.bridge.readdir(id(ino), offset, false, |next, id, _, mode, name| reply.add(INodeNo(id.0), next, file_type(mode), name));
+        let read = self
+            .bridge
+            .readdir(id(ino), offset, false, |next, id, _, mode, name| {
+                reply.add(INodeNo(id.0), next, file_type(mode), name)
+            });
         match read {
             Ok(()) => reply.ok(),
             Err(why) => reply.error(errno(why)),
         }
     }
 
-    fn readdirplus(&self, request: &Request, ino: INodeNo, _handle: FileHandle, offset: u64, mut reply: ReplyDirectoryPlus) {
+    fn readdirplus(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        _handle: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectoryPlus,
+    ) {
         let _span = span(request, ino);
-        let read = self.bridge.readdir(id(ino), offset, true, |next, id, stat, mode, name| {
-            let attr =
-                stat.map_or_else(|| fuser::FileAttr { ino: INodeNo(id.0), kind: file_type(mode), ..absent() }, |stat| attr(id, stat));
-            reply.add(INodeNo(id.0), next, name, &KERNEL_TTL, &attr, Generation(0))
-        });
+        let read = self
+            .bridge
+            .readdir(id(ino), offset, true, |next, id, stat, mode, name| {
+                let attr = stat.map_or_else(
+                    || fuser::FileAttr {
+                        ino: INodeNo(id.0),
+                        kind: file_type(mode),
+                        ..absent()
+                    },
+                    |stat| attr(id, stat),
+                );
+                reply.add(INodeNo(id.0), next, name, &KERNEL_TTL, &attr, Generation(0))
+            });
         match read {
             Ok(()) => reply.ok(),
             Err(why) => reply.error(errno(why)),
@@ -358,22 +553,55 @@ impl Filesystem for Device {
         }
     }
 
-    fn setxattr(&self, request: &Request, ino: INodeNo, name: &OsStr, value: &[u8], flags: i32, _position: u32, reply: ReplyEmpty) {
-        self.change(request, ino, |bridge| bridge.volume.setxattr(caller(request), id(ino), name, Some(value), flags, end_empty(reply)));
+    fn setxattr(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        name: &OsStr,
+        value: &[u8],
+        flags: i32,
+        _position: u32,
+        reply: ReplyEmpty,
+    ) {
+        self.change(request, ino, |bridge| {
+            bridge.volume.setxattr(
+                caller(request),
+                id(ino),
+                name,
+                Some(value),
+                flags,
+                end_empty(reply),
+            )
+        });
     }
 
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.change(request, ino, |bridge| bridge.volume.setxattr(caller(request), id(ino), name, None, 0, end_empty(reply)));
+        self.change(request, ino, |bridge| {
+            bridge
+                .volume
+                .setxattr(caller(request), id(ino), name, None, 0, end_empty(reply))
+        });
     }
 
-    fn getxattr(&self, request: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+    fn getxattr(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        name: &OsStr,
+        size: u32,
+        reply: ReplyXattr,
+    ) {
         let _span = span(request, ino);
-        answer_xattr(size, reply, |value| self.bridge.volume.getxattr(id(ino), name, value));
+        answer_xattr(size, reply, |value| {
+            self.bridge.volume.getxattr(id(ino), name, value)
+        });
     }
 
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let _span = span(request, ino);
-        answer_xattr(size, reply, |value| self.bridge.listxattr(caller(request), id(ino), value));
+        answer_xattr(size, reply, |value| {
+            self.bridge.listxattr(caller(request), id(ino), value)
+        });
     }
 
     fn ioctl(
@@ -388,18 +616,50 @@ impl Filesystem for Device {
         reply: ReplyIoctl,
     ) {
         self.change(request, ino, |bridge| {
-            bridge.ioctl(id(ino), cmd, in_data, out_size, move |result| match result {
-                Ok(data) => reply.ioctl(0, &data),
-                Err(why) => reply.error(errno(why)),
-            })
+            bridge.ioctl(
+                id(ino),
+                cmd,
+                in_data,
+                out_size,
+                move |result| match result {
+                    Ok(data) => reply.ioctl(0, &data),
+                    Err(why) => reply.error(errno(why)),
+                },
+            )
         });
     }
 
-    fn fallocate(&self, request: &Request, ino: INodeNo, _handle: FileHandle, offset: u64, length: u64, mode: i32, reply: ReplyEmpty) {
-        self.change(request, ino, |bridge| bridge.volume.fallocate(caller(request), id(ino), offset, length, mode, end_empty(reply)));
+    fn fallocate(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        _handle: FileHandle,
+        offset: u64,
+        length: u64,
+        mode: i32,
+        reply: ReplyEmpty,
+    ) {
+        self.change(request, ino, |bridge| {
+            bridge.volume.fallocate(
+                caller(request),
+                id(ino),
+                offset,
+                length,
+                mode,
+                end_empty(reply),
+            )
+        });
     }
 
-    fn lseek(&self, request: &Request, ino: INodeNo, _handle: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+    fn lseek(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        _handle: FileHandle,
+        offset: i64,
+        whence: i32,
+        reply: ReplyLseek,
+    ) {
         let _span = span(request, ino);
         match self.bridge.volume.seek(id(ino), offset, whence) {
             Ok(at) => reply.offset(at),
@@ -420,8 +680,21 @@ impl Filesystem for Device {
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let (from, to) = (CopyEnd { id: id(ino_in), offset: offset_in }, CopyEnd { id: id(ino_out), offset: offset_out });
-        self.change(request, ino_in, |bridge| bridge.volume.copy(caller(request), from, to, len, end_write(reply)));
+        let (from, to) = (
+            CopyEnd {
+                id: id(ino_in),
+                offset: offset_in,
+            },
+            CopyEnd {
+                id: id(ino_out),
+                offset: offset_out,
+            },
+        );
+        self.change(request, ino_in, |bridge| {
+            bridge
+                .volume
+                .copy(caller(request), from, to, len, end_write(reply))
+        });
     }
 }
 
@@ -442,11 +715,18 @@ impl Flushers {
         for number in 0..FLUSH_THREADS {
             let jobs = jobs.clone();
             let work = move || jobs.iter().for_each(|job| job());
-            if let Err(why) = std::thread::Builder::new().name(format!("flush-{number}")).spawn(work) {
+            if let Err(why) = std::thread::Builder::new()
+                .name(format!("flush-{number}"))
+                .spawn(work)
+            {
                 tracing::warn!(%why, "fewer flush threads than wanted");
             }
         }
-        Flushers { busy: Arc::default(), allowed: (threads / 2).max(1), pool }
+        Flushers {
+            busy: Arc::default(),
+            allowed: (threads / 2).max(1),
+            pool,
+        }
     }
 
     fn run(&self, job: Job) {

@@ -39,7 +39,9 @@ impl Direct {
                     reply.written(length);
                 }
             };
-            std::thread::Builder::new().name(format!("direct-{number}")).spawn(work)?;
+            std::thread::Builder::new()
+                .name(format!("direct-{number}"))
+                .spawn(work)?;
         }
         Ok(Direct { written })
     }

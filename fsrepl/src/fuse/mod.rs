@@ -38,7 +38,9 @@ impl std::str::FromStr for Transport {
         match word {
             "device" => Ok(Transport::Device),
             "io_uring" => Ok(Transport::IoUring),
-            _ => Err(format!("unknown transport `{word}`: use `device` or `io_uring`")),
+            _ => Err(format!(
+                "unknown transport `{word}`: use `device` or `io_uring`"
+            )),
         }
     }
 }
@@ -104,7 +106,11 @@ impl Bridge {
     }
 
     /// The end of a request that gives something a name in `dir`.
-    fn named<F: FnOnce(Sys<Found>)>(self: &Arc<Self>, dir: ObjectId, done: F) -> impl FnOnce(Sys<Found>) + use<F> {
+    fn named<F: FnOnce(Sys<Found>)>(
+        self: &Arc<Self>,
+        dir: ObjectId,
+        done: F,
+    ) -> impl FnOnce(Sys<Found>) + use<F> {
         let bridge = self.clone();
         move |found| {
             bridge.changed(dir);
@@ -112,15 +118,32 @@ impl Bridge {
         }
     }
 
-    fn create(self: &Arc<Self>, who: Caller, new: New<'_>, done: impl FnOnce(Sys<Found>) + Send + 'static) {
+    fn create(
+        self: &Arc<Self>,
+        who: Caller,
+        new: New<'_>,
+        done: impl FnOnce(Sys<Found>) + Send + 'static,
+    ) {
         self.volume.create(who, new, self.named(new.parent, done));
     }
 
-    fn link(self: &Arc<Self>, id: ObjectId, parent: ObjectId, name: &OsStr, done: impl FnOnce(Sys<Found>) + Send + 'static) {
+    fn link(
+        self: &Arc<Self>,
+        id: ObjectId,
+        parent: ObjectId,
+        name: &OsStr,
+        done: impl FnOnce(Sys<Found>) + Send + 'static,
+    ) {
         self.volume.link(id, parent, name, self.named(parent, done));
     }
 
-    fn unlink(self: &Arc<Self>, parent: ObjectId, name: &OsStr, directory: bool, done: impl FnOnce(Sys<()>) + Send + 'static) {
+    fn unlink(
+        self: &Arc<Self>,
+        parent: ObjectId,
+        name: &OsStr,
+        directory: bool,
+        done: impl FnOnce(Sys<()>) + Send + 'static,
+    ) {
         let bridge = self.clone();
         self.volume.unlink(parent, name, directory, move |result| {
             bridge.changed(parent);
@@ -128,7 +151,13 @@ impl Bridge {
         });
     }
 
-    fn rename(self: &Arc<Self>, from: (ObjectId, &OsStr), to: (ObjectId, &OsStr), flags: u32, done: impl FnOnce(Sys<()>) + Send + 'static) {
+    fn rename(
+        self: &Arc<Self>,
+        from: (ObjectId, &OsStr),
+        to: (ObjectId, &OsStr),
+        flags: u32,
+        done: impl FnOnce(Sys<()>) + Send + 'static,
+    ) {
         let (bridge, dirs) = (self.clone(), [from.0, to.0]);
         self.volume.rename(from, to, flags, move |result| {
             dirs.into_iter().for_each(|dir| bridge.changed(dir));
@@ -142,10 +171,21 @@ impl Bridge {
     }
 
     fn read(&self, at: Transfer, into: &mut [u8]) -> Sys<usize> {
-        if self.misaligned(at, into.len()) { Err(Errno::INVAL) } else { self.volume.read(at.id, at.offset, into) }
+        if self.misaligned(at, into.len()) {
+            Err(Errno::INVAL)
+        } else {
+            self.volume.read(at.id, at.offset, into)
+        }
     }
 
-    fn write(&self, mut who: Caller, at: Transfer, data: &[u8], flags: WriteFlags, done: impl FnOnce(Sys<u32>) + Send + 'static) {
+    fn write(
+        &self,
+        mut who: Caller,
+        at: Transfer,
+        data: &[u8],
+        flags: WriteFlags,
+        done: impl FnOnce(Sys<u32>) + Send + 'static,
+    ) {
         let kills = flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         if who.uid == Caller::UNNAMED {
             // Too frequent to look him up, and the kernel says what matters: whether he is privileged.
@@ -169,13 +209,14 @@ impl Bridge {
         plus: bool,
         mut add: impl FnMut(u64, ObjectId, Option<&Stat>, u32, &OsStr) -> bool,
     ) -> Sys<()> {
-        self.volume.readdir(dir, offset, plus, |next, id, stat, mode, name| {
-            let full = add(next, id, stat, mode, name);
-            if !full && stat.is_some() {
-                self.volume.objects.looked_up(id);
-            }
-            full
-        })
+        self.volume
+            .readdir(dir, offset, plus, |next, id, stat, mode, name| {
+                let full = add(next, id, stat, mode, name);
+                if !full && stat.is_some() {
+                    self.volume.objects.looked_up(id);
+                }
+                full
+            })
     }
 
     /// Without those that only administrators may see, for everybody else.
@@ -185,21 +226,37 @@ impl Bridge {
         }
         let mut all = vec![0; XATTR_LIST];
         let length = self.volume.listxattr(id, &mut all)?;
-        let names = all[..length].split_inclusive(|byte| *byte == 0).filter(|name| !name.starts_with(b"trusted."));
+        let names = all[..length]
+            .split_inclusive(|byte| *byte == 0)
+            .filter(|name| !name.starts_with(b"trusted."));
         let public: Vec<u8> = names.flatten().copied().collect();
         if !into.is_empty() {
-            into.get_mut(..public.len()).ok_or(Errno::RANGE)?.copy_from_slice(&public);
+            into.get_mut(..public.len())
+                .ok_or(Errno::RANGE)?
+                .copy_from_slice(&public);
         }
         Ok(public.len())
     }
 
     /// Inode flags and nothing else; `done` gets at most `room` bytes.
-    fn ioctl(&self, id: ObjectId, call: u32, data: &[u8], room: u32, done: impl FnOnce(Sys<Vec<u8>>) + Send + 'static) {
-        if !matches!(call, sys::GET_FLAGS | sys::SET_FLAGS | sys::GET_FSXATTR | sys::SET_FSXATTR) {
+    fn ioctl(
+        &self,
+        id: ObjectId,
+        call: u32,
+        data: &[u8],
+        room: u32,
+        done: impl FnOnce(Sys<Vec<u8>>) + Send + 'static,
+    ) {
+        if !matches!(
+            call,
+            sys::GET_FLAGS | sys::SET_FLAGS | sys::GET_FSXATTR | sys::SET_FSXATTR
+        ) {
             return done(Err(Errno::NOTTY));
         }
         let mut data = data.to_vec();
         data.resize(data.len().max(28), 0);
-        self.volume.inode_flags(id, call, data, move |result| done(result.map(|data| data[..data.len().min(room as usize)].to_vec())));
+        self.volume.inode_flags(id, call, data, move |result| {
+            done(result.map(|data| data[..data.len().min(room as usize)].to_vec()))
+        });
     }
 }

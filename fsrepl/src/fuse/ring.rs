@@ -27,14 +27,26 @@ const PARAMETER: &str = "/sys/module/fuse/parameters/enable_uring";
 
 /// Has the kernel offer it to the mounts that come, and gives the number of queues that it will want; an error says why it cannot.
 pub(super) fn enable() -> io::Result<u16> {
-    let on = fs::read_to_string(PARAMETER).map_err(|_| io::Error::other("this kernel has no FUSE over io_uring (Linux 6.14)"))?;
-    QueueEntry::new(fs::File::open("/dev/fuse")?.as_fd(), 0).map_err(|why| io::Error::other(format!("io_uring is refused: {why}")))?;
+    let on = fs::read_to_string(PARAMETER)
+        .map_err(|_| io::Error::other("this kernel has no FUSE over io_uring (Linux 6.14)"))?;
+    QueueEntry::new(fs::File::open("/dev/fuse")?.as_fd(), 0)
+        .map_err(|why| io::Error::other(format!("io_uring is refused: {why}")))?;
     if on.trim() != "Y" {
-        fs::write(PARAMETER, "Y").map_err(|why| io::Error::other(format!("{PARAMETER} is off and cannot be set: {why}")))?;
-        tracing::info!("{PARAMETER} was off, and is on until the next boot: only file systems that ask for it notice");
+        fs::write(PARAMETER, "Y").map_err(|why| {
+            io::Error::other(format!("{PARAMETER} is off and cannot be set: {why}"))
+        })?;
+        tracing::info!(
+            "{PARAMETER} was off, and is on until the next boot: only file systems that ask for it notice"
+        );
     }
     let possible = fs::read_to_string("/sys/devices/system/cpu/possible")?;
-    let last: u16 = possible.trim().rsplit(['-', ',']).next().unwrap_or_default().parse().map_err(io::Error::other)?;
+    let last: u16 = possible
+        .trim()
+        .rsplit(['-', ','])
+        .next()
+        .unwrap_or_default()
+        .parse()
+        .map_err(io::Error::other)?;
     Ok(last + 1)
 }
 
@@ -51,14 +63,34 @@ pub(super) struct Queues {
 
 impl Queues {
     /// The kernel holds all requests back until each of its `count` queues has an entry. Writing to `abort` ends the connection.
-    pub(super) fn start(bridge: Arc<Bridge>, device: OwnedFd, abort: Arc<OwnedFd>, count: u16) -> io::Result<Arc<Queues>> {
-        let queues = Arc::new(Queues { bridge, device, abort, processors: sched_getaffinity(None)?, closed: ShardedLock::default() });
+    pub(super) fn start(
+        bridge: Arc<Bridge>,
+        device: OwnedFd,
+        abort: Arc<OwnedFd>,
+        count: u16,
+    ) -> io::Result<Arc<Queues>> {
+        let queues = Arc::new(Queues {
+            bridge,
+            device,
+            abort,
+            processors: sched_getaffinity(None)?,
+            closed: ShardedLock::default(),
+        });
         // All from the start: an entry that comes late is not given what the kernel has queued meanwhile.
-        let each = (FUSE_RING_ENTRIES / queues.processors.count() as usize).clamp(FUSE_QUEUE_ENTRIES.0, FUSE_QUEUE_ENTRIES.1);
-        let each = |number| if queues.runs_on(number) { each } else { FUSE_QUEUE_ELSEWHERE };
+        let each = (FUSE_RING_ENTRIES / queues.processors.count() as usize)
+            .clamp(FUSE_QUEUE_ENTRIES.0, FUSE_QUEUE_ENTRIES.1);
+        let each = |number| {
+            if queues.runs_on(number) {
+                each
+            } else {
+                FUSE_QUEUE_ELSEWHERE
+            }
+        };
         for number in (0..count).flat_map(|number| std::iter::repeat_n(number, each(number))) {
             let queues = queues.clone();
-            std::thread::Builder::new().name(format!("fuse-cpu{number}")).spawn(move || queues.run(number))?;
+            std::thread::Builder::new()
+                .name(format!("fuse-cpu{number}"))
+                .spawn(move || queues.run(number))?;
         }
         Ok(queues)
     }
@@ -80,8 +112,14 @@ impl Queues {
             // Anywhere else it is only slower.
             let _ = sched_setaffinity(None, &only);
         }
-        let why = QueueEntry::new(self.device.as_fd(), number).map_or_else(|why| why, |entry| entry.serve(|request| answer(self, request)));
-        if !matches!(Errno::from_io_error(&why), Some(Errno::NOTCONN | Errno::CONNABORTED)) {
+        let why = QueueEntry::new(self.device.as_fd(), number).map_or_else(
+            |why| why,
+            |entry| entry.serve(|request| answer(self, request)),
+        );
+        if !matches!(
+            Errno::from_io_error(&why),
+            Some(Errno::NOTCONN | Errno::CONNABORTED)
+        ) {
             // An error is better than an answer that never comes.
             tracing::error!(%why, processor, "requests cannot be taken over io_uring: the mount ends; use the transport `device`");
             let _ = rustix::io::write(&self.abort, b"1");
@@ -106,14 +144,39 @@ impl Out<'_> {
 
     /// `fuse_attr`
     fn attr(&mut self, id: ObjectId, stat: &Stat) -> &mut Self {
-        self.put(&[id.0 as i64, stat.st_size, stat.st_blocks, stat.st_atime, stat.st_mtime, stat.st_ctime]);
-        self.put(&[stat.st_atime_nsec as u32, stat.st_mtime_nsec as u32, stat.st_ctime_nsec as u32, stat.st_mode, stat.st_nlink as u32]);
-        self.put(&[stat.st_uid, stat.st_gid, attr::rdev(stat.st_rdev), stat.st_blksize as u32, 0])
+        self.put(&[
+            id.0 as i64,
+            stat.st_size,
+            stat.st_blocks,
+            stat.st_atime,
+            stat.st_mtime,
+            stat.st_ctime,
+        ]);
+        self.put(&[
+            stat.st_atime_nsec as u32,
+            stat.st_mtime_nsec as u32,
+            stat.st_ctime_nsec as u32,
+            stat.st_mode,
+            stat.st_nlink as u32,
+        ]);
+        self.put(&[
+            stat.st_uid,
+            stat.st_gid,
+            attr::rdev(stat.st_rdev),
+            stat.st_blksize as u32,
+            0,
+        ])
     }
 
     /// `fuse_entry_out`
     fn entry(&mut self, found: Option<Found>) -> &mut Self {
-        self.put(&[found.map_or(0, |(id, _)| id.0), 0, KERNEL_TTL.as_secs(), KERNEL_TTL.as_secs(), 0]);
+        self.put(&[
+            found.map_or(0, |(id, _)| id.0),
+            0,
+            KERNEL_TTL.as_secs(),
+            KERNEL_TTL.as_secs(),
+            0,
+        ]);
         match found {
             Some((id, stat)) => self.attr(id, &stat),
             None => self.put(&[0u64; 11]),
@@ -122,7 +185,10 @@ impl Out<'_> {
 }
 
 /// Starts a change and waits for its end.
-fn wait<T: Send + 'static>(queues: &Queues, start: impl FnOnce(Box<dyn FnOnce(Sys<T>) + Send>)) -> Sys<T> {
+fn wait<T: Send + 'static>(
+    queues: &Queues,
+    start: impl FnOnce(Box<dyn FnOnce(Sys<T>) + Send>),
+) -> Sys<T> {
     /// One that is dropped unused answers as well.
     struct End<T>(Arc<Mutex<Option<Sys<T>>>>, std::thread::Thread);
     impl<T> Drop for End<T> {
@@ -147,9 +213,18 @@ fn wait<T: Send + 'static>(queues: &Queues, start: impl FnOnce(Box<dyn FnOnce(Sy
 fn wish(arguments: Fields<'_>) -> Wish {
     let has = |bit: u32| arguments.u32(0) & 1 << bit != 0;
     let time = |given, now, sec, nsec| match (has(given), has(now)) {
-        (false, _) => Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT as _ },
-        (true, true) => Timespec { tv_sec: 0, tv_nsec: UTIME_NOW as _ },
-        (true, false) => Timespec { tv_sec: arguments.u64(sec) as i64, tv_nsec: arguments.u32(nsec) as _ },
+        (false, _) => Timespec {
+            tv_sec: 0,
+            tv_nsec: UTIME_OMIT as _,
+        },
+        (true, true) => Timespec {
+            tv_sec: 0,
+            tv_nsec: UTIME_NOW as _,
+        },
+        (true, false) => Timespec {
+            tv_sec: arguments.u64(sec) as i64,
+            tv_nsec: arguments.u32(nsec) as _,
+        },
     };
     Wish {
         mode: has(0).then(|| arguments.u32(68)),
@@ -164,26 +239,54 @@ fn wish(arguments: Fields<'_>) -> Wish {
 /// A name up to its NUL, and what follows.
 fn split_name(bytes: &[u8]) -> (&OsStr, &[u8]) {
     let mut parts = bytes.splitn(2, |byte| *byte == 0);
-    (OsStr::from_bytes(parts.next().unwrap_or_default()), parts.next().unwrap_or_default())
+    (
+        OsStr::from_bytes(parts.next().unwrap_or_default()),
+        parts.next().unwrap_or_default(),
+    )
 }
 
 /// Serves one request; gives the length of the answer in its payload.
-fn answer(queues: &Queues, RingRequest { header, arguments: args, payload, length }: RingRequest<'_>) -> Sys<usize> {
+fn answer(
+    queues: &Queues,
+    RingRequest {
+        header,
+        arguments: args,
+        payload,
+        length,
+    }: RingRequest<'_>,
+) -> Sys<usize> {
     use opcode::*;
     let bridge = &queues.bridge;
     let (opcode, id, volume) = (header.u32(4), ObjectId(header.u64(16)), &bridge.volume);
-    let who = Caller { uid: header.u32(24), gid: header.u32(28), pid: header.u32(32) };
+    let who = Caller {
+        uid: header.u32(24),
+        gid: header.u32(28),
+        pid: header.u32(32),
+    };
     let _span = super::span(header.u64(8), id, who.pid);
     let data = &payload[..length];
     // `fuse_read_in`, `fuse_write_in`
-    let at = Transfer { id, offset: args.u64(8), direct: args.u32(32) as i32 & libc::O_DIRECT != 0 };
+    let at = Transfer {
+        id,
+        offset: args.u64(8),
+        direct: args.u32(32) as i32 & libc::O_DIRECT != 0,
+    };
     let room = (args.u32(16) as usize).min(payload.len());
     let done = |result: Sys<()>| result.map(|()| 0);
     match opcode {
-        LOOKUP => bridge.lookup(id, split_name(data).0).map(|found| Out(payload, 0).entry(found).1),
+        LOOKUP => bridge
+            .lookup(id, split_name(data).0)
+            .map(|found| Out(payload, 0).entry(found).1),
         GETATTR | SETATTR => {
-            let stat = if opcode == GETATTR { volume.stat(id) } else { wait(queues, |end| volume.setattr(who, id, wish(args), end)) }?;
-            Ok(Out(payload, 0).put(&[KERNEL_TTL.as_secs(), 0]).attr(id, &stat).1)
+            let stat = if opcode == GETATTR {
+                volume.stat(id)
+            } else {
+                wait(queues, |end| volume.setattr(who, id, wish(args), end))
+            }?;
+            Ok(Out(payload, 0)
+                .put(&[KERNEL_TTL.as_secs(), 0])
+                .attr(id, &stat)
+                .1)
         }
         READLINK => Ok(Out(payload, 0).put(&volume.readlink(id)?).1),
         SYMLINK | MKNOD | MKDIR | CREATE => {
@@ -194,51 +297,138 @@ fn answer(queues: &Queues, RingRequest { header, arguments: args, payload, lengt
                 MKDIR => (args.u32(0) & 0o7777 | libc::S_IFDIR, args.u32(4), 0, None),
                 _ => (args.u32(4) & 0o7777 | libc::S_IFREG, args.u32(8), 0, None),
             };
-            let made = wait(queues, |end| bridge.create(who, New { parent: id, name, mode, umask, rdev, target }, end))?;
-            let opened: &[u32] = if opcode == CREATE { &[0, 0, FopenFlags::FOPEN_KEEP_CACHE.bits(), 0] } else { &[] };
+            let made = wait(queues, |end| {
+                bridge.create(
+                    who,
+                    New {
+                        parent: id,
+                        name,
+                        mode,
+                        umask,
+                        rdev,
+                        target,
+                    },
+                    end,
+                )
+            })?;
+            let opened: &[u32] = if opcode == CREATE {
+                &[0, 0, FopenFlags::FOPEN_KEEP_CACHE.bits(), 0]
+            } else {
+                &[]
+            };
             Ok(Out(payload, 0).entry(Some(made)).put(opened).1)
         }
         LINK => {
-            let linked = wait(queues, |end| bridge.link(ObjectId(args.u64(0)), id, split_name(data).0, end))?;
+            let linked = wait(queues, |end| {
+                bridge.link(ObjectId(args.u64(0)), id, split_name(data).0, end)
+            })?;
             Ok(Out(payload, 0).entry(Some(linked)).1)
         }
-        UNLINK | RMDIR => done(wait(queues, |end| bridge.unlink(id, split_name(data).0, opcode == RMDIR, end))),
+        UNLINK | RMDIR => done(wait(queues, |end| {
+            bridge.unlink(id, split_name(data).0, opcode == RMDIR, end)
+        })),
         RENAME | RENAME2 => {
-            let ((name, rest), flags) = (split_name(data), if opcode == RENAME2 { args.u32(8) } else { 0 });
-            done(wait(queues, |end| bridge.rename((id, name), (ObjectId(args.u64(0)), split_name(rest).0), flags, end)))
+            let ((name, rest), flags) = (
+                split_name(data),
+                if opcode == RENAME2 { args.u32(8) } else { 0 },
+            );
+            done(wait(queues, |end| {
+                bridge.rename(
+                    (id, name),
+                    (ObjectId(args.u64(0)), split_name(rest).0),
+                    flags,
+                    end,
+                )
+            }))
         }
         READ => bridge.read(at, &mut payload[..room]),
         WRITE => {
-            let written = wait(queues, |end| bridge.write(who, at, data, WriteFlags::from_bits_retain(args.u32(20)), end))?;
+            let written = wait(queues, |end| {
+                bridge.write(
+                    who,
+                    at,
+                    data,
+                    WriteFlags::from_bits_retain(args.u32(20)),
+                    end,
+                )
+            })?;
             Ok(Out(payload, 0).put(&[written, 0]).1)
         }
         COPY_FILE_RANGE => {
-            let (from, to) = (CopyEnd { id, offset: args.u64(8) }, CopyEnd { id: ObjectId(args.u64(16)), offset: args.u64(32) });
-            Ok(Out(payload, 0).put(&[wait(queues, |end| volume.copy(who, from, to, args.u64(40), end))?, 0]).1)
+            let (from, to) = (
+                CopyEnd {
+                    id,
+                    offset: args.u64(8),
+                },
+                CopyEnd {
+                    id: ObjectId(args.u64(16)),
+                    offset: args.u64(32),
+                },
+            );
+            Ok(Out(payload, 0)
+                .put(&[
+                    wait(queues, |end| volume.copy(who, from, to, args.u64(40), end))?,
+                    0,
+                ])
+                .1)
         }
-        FSYNC | FSYNCDIR => done(wait(queues, |end| volume.fsync(id, args.u32(8) & 1 != 0, end))),
-        FALLOCATE => done(wait(queues, |end| volume.fallocate(who, id, args.u64(8), args.u64(16), args.u32(24) as i32, end))),
-        LSEEK => Ok(Out(payload, 0).put(&[volume.seek(id, args.u64(8) as i64, args.u32(16) as i32)?]).1),
-        READDIR | READDIRPLUS => list(bridge, at, opcode == READDIRPLUS, Out(&mut payload[..room], 0)),
+        FSYNC | FSYNCDIR => done(wait(queues, |end| {
+            volume.fsync(id, args.u32(8) & 1 != 0, end)
+        })),
+        FALLOCATE => done(wait(queues, |end| {
+            volume.fallocate(who, id, args.u64(8), args.u64(16), args.u32(24) as i32, end)
+        })),
+        LSEEK => Ok(Out(payload, 0)
+            .put(&[volume.seek(id, args.u64(8) as i64, args.u32(16) as i32)?])
+            .1),
+        READDIR | READDIRPLUS => list(
+            bridge,
+            at,
+            opcode == READDIRPLUS,
+            Out(&mut payload[..room], 0),
+        ),
         SETXATTR | REMOVEXATTR => {
             let (name, value) = split_name(data);
-            let (value, flags) = if opcode == SETXATTR { (Some(value), args.u32(4) as i32) } else { (None, 0) };
-            done(wait(queues, |end| volume.setxattr(who, id, name, value, flags, end)))
+            let (value, flags) = if opcode == SETXATTR {
+                (Some(value), args.u32(4) as i32)
+            } else {
+                (None, 0)
+            };
+            done(wait(queues, |end| {
+                volume.setxattr(who, id, name, value, flags, end)
+            }))
         }
         GETXATTR | LISTXATTR => {
-            let (name, room) = (split_name(data).0.to_owned(), (args.u32(0) as usize).min(payload.len()));
+            let (name, room) = (
+                split_name(data).0.to_owned(),
+                (args.u32(0) as usize).min(payload.len()),
+            );
             let into = &mut payload[..room];
-            let length = if opcode == GETXATTR { volume.getxattr(id, &name, into) } else { bridge.listxattr(who, id, into) }?;
-            Ok(if room == 0 { Out(payload, 0).put(&[length as u32, 0]).1 } else { length })
+            let length = if opcode == GETXATTR {
+                volume.getxattr(id, &name, into)
+            } else {
+                bridge.listxattr(who, id, into)
+            }?;
+            Ok(if room == 0 {
+                Out(payload, 0).put(&[length as u32, 0]).1
+            } else {
+                length
+            })
         }
         IOCTL => {
-            let flags = wait(queues, |end| bridge.ioctl(id, args.u32(12), data, args.u32(28), end))?;
+            let flags = wait(queues, |end| {
+                bridge.ioctl(id, args.u32(12), data, args.u32(28), end)
+            })?;
             Ok(Out(payload, 0).put(&[0u32; 4]).put(&flags).1)
         }
         STATFS => {
             let fs = rustix::fs::fstatvfs(volume.objects.root())?;
             let sizes = [fs.f_bsize as u32, fs.f_namemax as u32, fs.f_frsize as u32];
-            Ok(Out(payload, 0).put(&[fs.f_blocks, fs.f_bfree, fs.f_bavail, fs.f_files, fs.f_ffree]).put(&sizes).put(&[0u32; 7]).1)
+            Ok(Out(payload, 0)
+                .put(&[fs.f_blocks, fs.f_bfree, fs.f_bavail, fs.f_files, fs.f_ffree])
+                .put(&sizes)
+                .put(&[0u32; 7])
+                .1)
         }
         RELEASE | RELEASEDIR | DESTROY => Ok(0),
         // Among them opens and flushes, as over the device.
@@ -256,8 +446,10 @@ fn list(bridge: &Bridge, at: Transfer, plus: bool, mut out: Out<'_>) -> Sys<usiz
         if plus {
             out.entry(stat.map(|stat| (id, *stat)));
         }
-        out.put(&[id.0, next]).put(&[name.len() as u32, (mode & libc::S_IFMT) >> 12]);
-        out.put(name.as_bytes()).put(&[0u8; 8][..padded - name.len()]);
+        out.put(&[id.0, next])
+            .put(&[name.len() as u32, (mode & libc::S_IFMT) >> 12]);
+        out.put(name.as_bytes())
+            .put(&[0u8; 8][..padded - name.len()]);
         false
     })?;
     Ok(out.1)

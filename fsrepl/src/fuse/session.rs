@@ -10,7 +10,10 @@ use fuser::{Config, Session, SessionACL};
 use rustix::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatVfsMountFlags, StatxFlags, openat, statx};
 use rustix::io::Errno;
-use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, UnmountFlags, fsconfig_create, fsmount, fsopen};
+use rustix::mount::{
+    FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, UnmountFlags, fsconfig_create, fsmount,
+    fsopen,
+};
 use std::ffi::CString;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -32,10 +35,23 @@ fn threads() -> usize {
 }
 
 /// Mounts `volume` over `dir` and serves it. With `idmap`, idmapped mounts may be made of it.
-pub fn mount(volume: Arc<Volume>, dir: &Path, wanted: Transport, idmap: bool) -> io::Result<Mounted> {
-    let instead = |why: &io::Error| tracing::warn!("requests come over /dev/fuse, which is as safe: {why}");
-    let count = (wanted == Transport::IoUring).then(|| ring::enable().inspect_err(instead).ok()).flatten();
-    let bridge = Arc::new(Bridge { volume, idmap, kernel: OnceLock::new(), transport: OnceLock::new() });
+pub fn mount(
+    volume: Arc<Volume>,
+    dir: &Path,
+    wanted: Transport,
+    idmap: bool,
+) -> io::Result<Mounted> {
+    let instead =
+        |why: &io::Error| tracing::warn!("requests come over /dev/fuse, which is as safe: {why}");
+    let count = (wanted == Transport::IoUring)
+        .then(|| ring::enable().inspect_err(instead).ok())
+        .flatten();
+    let bridge = Arc::new(Bridge {
+        volume,
+        idmap,
+        kernel: OnceLock::new(),
+        transport: OnceLock::new(),
+    });
     let root = bridge.volume.objects.root();
     let connection = attach(dir, flags_of(root)?, &context_of(root))?;
     serve(bridge, connection, dir, count).inspect_err(|_| {
@@ -45,7 +61,12 @@ pub fn mount(volume: Arc<Volume>, dir: &Path, wanted: Transport, idmap: bool) ->
 }
 
 /// With `count`, over so many queues of io_uring if the kernel agrees.
-fn serve(bridge: Arc<Bridge>, connection: OwnedFd, dir: &Path, count: Option<u16>) -> io::Result<Mounted> {
+fn serve(
+    bridge: Arc<Bridge>,
+    connection: OwnedFd,
+    dir: &Path,
+    count: Option<u16>,
+) -> io::Result<Mounted> {
     // Nobody is asked, who could not answer yet.
     let top = statx(CWD, dir, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE)?;
     let device = format!("{}:{}", top.stx_dev_major, top.stx_dev_minor);
@@ -62,12 +83,19 @@ fn serve(bridge: Arc<Bridge>, connection: OwnedFd, dir: &Path, count: Option<u16
         queues = Some(Queues::start(bridge, connection, abort.clone()?, count)?);
         tracing::info!(queues = count, "requests come over io_uring");
     }
-    let serving = std::thread::Builder::new().name("fuse".into()).spawn(move || {
-        let ended = session.run();
-        queues.iter().for_each(|queues| queues.close());
-        ended
-    })?;
-    Ok(Mounted { dir: dir.to_path_buf(), device, abort, serving: Some(serving) })
+    let serving = std::thread::Builder::new()
+        .name("fuse".into())
+        .spawn(move || {
+            let ended = session.run();
+            queues.iter().for_each(|queues| queues.close());
+            ended
+        })?;
+    Ok(Mounted {
+        dir: dir.to_path_buf(),
+        device,
+        abort,
+        serving: Some(serving),
+    })
 }
 
 /// What the mount beneath does not allow is not allowed above it either.
@@ -81,7 +109,11 @@ fn flags_of(root: BorrowedFd<'_>) -> io::Result<MountFlags> {
         (StatVfsMountFlags::NOATIME, MountFlags::NOATIME),
         (StatVfsMountFlags::NODIRATIME, MountFlags::NODIRATIME),
     ];
-    Ok(kept.into_iter().filter(|(flag, _)| beneath.contains(*flag)).map(|(_, flag)| flag).collect())
+    Ok(kept
+        .into_iter()
+        .filter(|(flag, _)| beneath.contains(*flag))
+        .map(|(_, flag)| flag)
+        .collect())
 }
 
 /// Where SELinux decides: the option by which everything in the mount has the label that the directory has beneath. Without it, it has that
@@ -97,14 +129,26 @@ fn context_of(root: BorrowedFd<'_>) -> String {
 /// In quotes: categories are told apart by commas.
 fn context(label: &[u8]) -> String {
     let label = String::from_utf8_lossy(label.strip_suffix(b"\0").unwrap_or(label));
-    if label.is_empty() || label.contains(['"', '\0']) { String::new() } else { format!(",context=\"{label}\"") }
+    if label.is_empty() || label.contains(['"', '\0']) {
+        String::new()
+    } else {
+        format!(",context=\"{label}\"")
+    }
 }
 
 /// Mounts a new FUSE connection over `dir`. By mount(2) itself, because only its type argument takes the
 /// subtype by which a stale mount of ours is recognised.
 fn attach(dir: &Path, flags: MountFlags, context: &str) -> io::Result<OwnedFd> {
-    let device = openat(CWD, "/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
-    let options = format!("fd={},rootmode=40000,user_id=0,group_id=0,default_permissions,allow_other{context}", device.as_raw_fd());
+    let device = openat(
+        CWD,
+        "/dev/fuse",
+        OFlags::RDWR | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?;
+    let options = format!(
+        "fd={},rootmode=40000,user_id=0,group_id=0,default_permissions,allow_other{context}",
+        device.as_raw_fd()
+    );
     let options = CString::new(options).map_err(io::Error::other)?;
     rustix::mount::mount("understudy", dir, "fuse.understudy", flags, Some(&*options))?;
     Ok(device)
@@ -115,8 +159,17 @@ fn attach(dir: &Path, flags: MountFlags, context: &str) -> io::Result<OwnedFd> {
 fn abort_switch(minor: u32) -> Sys<OwnedFd> {
     let context = fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(context.as_fd())?;
-    let control = fsmount(context.as_fd(), FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
-    openat(&control, format!("{minor}/abort"), OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())
+    let control = fsmount(
+        context.as_fd(),
+        FsMountFlags::FSMOUNT_CLOEXEC,
+        MountAttrFlags::empty(),
+    )?;
+    openat(
+        &control,
+        format!("{minor}/abort"),
+        OFlags::WRONLY | OFlags::CLOEXEC,
+        Mode::empty(),
+    )
 }
 
 impl Mounted {
@@ -128,14 +181,20 @@ impl Mounted {
     /// Unmounts; EBUSY while anybody uses the directory. `detach` takes it out of sight at once and lets
     /// those who still use it finish.
     pub fn unmount(&mut self, detach: bool) -> Result<(), Errno> {
-        let flags = if detach { UnmountFlags::DETACH } else { UnmountFlags::empty() };
+        let flags = if detach {
+            UnmountFlags::DETACH
+        } else {
+            UnmountFlags::empty()
+        };
         rustix::mount::unmount(&self.dir, flags)?;
         Ok(())
     }
 
     /// Waits until the last request is answered after [`Mounted::unmount`].
     pub fn join(&mut self) -> io::Result<()> {
-        let Some(serving) = self.serving.take() else { return Ok(()) };
+        let Some(serving) = self.serving.take() else {
+            return Ok(());
+        };
         match serving.join() {
             Ok(result) => result,
             Err(_) => Err(io::Error::other("a thread that serves requests panicked")),
@@ -175,8 +234,14 @@ mod tests {
     #[test]
     fn a_label_is_one_option_and_no_other() {
         let of = |label: &str| context(label.as_bytes());
-        assert_eq!(of("system_u:object_r:postgresql_db_t:s0:c1,c2\0"), ",context=\"system_u:object_r:postgresql_db_t:s0:c1,c2\"");
-        assert_eq!((of(""), of("a\",user_id=1"), of("a\0b")), (String::new(), String::new(), String::new()));
+        assert_eq!(
+            of("system_u:object_r:postgresql_db_t:s0:c1,c2\0"),
+            ",context=\"system_u:object_r:postgresql_db_t:s0:c1,c2\""
+        );
+        assert_eq!(
+            (of(""), of("a\",user_id=1"), of("a\0b")),
+            (String::new(), String::new(), String::new())
+        );
     }
 
     /// An engine whose threads were slow to end cut off the connection with its former number: that of another module.
@@ -185,9 +250,19 @@ mod tests {
         sys::in_private_mounts(|| {
             let temp = tempfile::tempdir().unwrap();
             let mounted = || {
-                let root = rustix::fs::open(temp.path(), OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
-                mount(Arc::new(Volume::new(Objects::new(root).unwrap(), Default::default())), temp.path(), Transport::Device, false)
-                    .unwrap()
+                let root = rustix::fs::open(
+                    temp.path(),
+                    OFlags::RDONLY | OFlags::DIRECTORY,
+                    Mode::empty(),
+                )
+                .unwrap();
+                mount(
+                    Arc::new(Volume::new(Objects::new(root).unwrap(), Default::default())),
+                    temp.path(),
+                    Transport::Device,
+                    false,
+                )
+                .unwrap()
             };
             let mut first = mounted();
             first.unmount(true).unwrap();

@@ -26,7 +26,10 @@ use uuid::Uuid;
 /// Notes durably that everything in the directory is to be kept. Nothing is moved yet.
 pub fn announce(hidden: impl AsFd, generation: Uuid, reason: &str) -> io::Result<()> {
     let hidden = hidden.as_fd();
-    if list(hidden)?.iter().any(|tree| tree.moving == Some(Moving::Names)) {
+    if list(hidden)?
+        .iter()
+        .any(|tree| tree.moving == Some(Moving::Names))
+    {
         return Ok(());
     }
     begin(hidden, generation, reason)
@@ -34,7 +37,11 @@ pub fn announce(hidden: impl AsFd, generation: Uuid, reason: &str) -> io::Result
 
 fn begin(hidden: BorrowedFd<'_>, generation: Uuid, reason: &str) -> io::Result<()> {
     let keeping = Keeping::begin(hidden, generation, Budget::of(u64::MAX))?;
-    let announced = Manifest { whole: true, moving: Some(Moving::Names), ..keeping.manifest(generation, reason) };
+    let announced = Manifest {
+        whole: true,
+        moving: Some(Moving::Names),
+        ..keeping.manifest(generation, reason)
+    };
     announced.store(&keeping.home)
 }
 
@@ -43,7 +50,9 @@ pub fn move_aside(root: BorrowedFd<'_>, hidden: &OwnedFd, exclude: &Exclude) -> 
     credentials::as_root();
     let home = home(hidden)?;
     for _ in 0..KEPT_SETTLE {
-        let next = list(hidden)?.into_iter().find(|tree| matches!(tree.moving, Some(Moving::Names | Moving::Excluded)));
+        let next = list(hidden)?
+            .into_iter()
+            .find(|tree| matches!(tree.moving, Some(Moving::Names | Moving::Excluded)));
         let Some(mut tree) = next else { return Ok(()) };
         let to = inside(&home, &tree)?;
         if tree.moving == Some(Moving::Names) {
@@ -61,26 +70,51 @@ pub fn move_aside(root: BorrowedFd<'_>, hidden: &OwnedFd, exclude: &Exclude) -> 
         tree.moving = Some(Moving::Counted);
         tree.store(&home)?;
     }
-    Err(io::Error::other("somebody goes on writing into the directory"))
+    Err(io::Error::other(
+        "somebody goes on writing into the directory",
+    ))
 }
 
 /// Counts what was moved: how much it is does not matter for anything but people, and may take long.
 pub fn count(hidden: &OwnedFd) -> io::Result<()> {
     let home = home(hidden)?;
-    for tree in list(hidden)?.into_iter().filter(|tree| tree.moving == Some(Moving::Counted)) {
-        let Some((found, newest_files)) = weigh(inside(&home, &tree)?.as_fd(), Budget::of(u64::MAX))? else { continue };
+    for tree in list(hidden)?
+        .into_iter()
+        .filter(|tree| tree.moving == Some(Moving::Counted))
+    {
+        let Some((found, newest_files)) =
+            weigh(inside(&home, &tree)?.as_fd(), Budget::of(u64::MAX))?
+        else {
+            continue;
+        };
         if found.files + found.directories == 0 {
             super::remove(hidden, &tree.id)?;
             continue;
         }
-        let Budget { files, directories, bytes, .. } = found;
-        Manifest { files, directories, bytes, newest_files, moving: None, ..tree }.store(&home)?;
+        let Budget {
+            files,
+            directories,
+            bytes,
+            ..
+        } = found;
+        Manifest {
+            files,
+            directories,
+            bytes,
+            newest_files,
+            moving: None,
+            ..tree
+        }
+        .store(&home)?;
     }
     Ok(())
 }
 
 /// What there is below `dir`, but our own; none: more than the budget.
-pub fn weigh(dir: BorrowedFd<'_>, mut budget: Budget) -> io::Result<Option<(Budget, Vec<NewestFile>)>> {
+pub fn weigh(
+    dir: BorrowedFd<'_>,
+    mut budget: Budget,
+) -> io::Result<Option<(Budget, Vec<NewestFile>)>> {
     let mut newest = NewestFiles::default();
     let weighed = walk(dir, |dir, name, path| {
         if path == Path::new(HIDDEN) {
@@ -95,8 +129,15 @@ pub fn weigh(dir: BorrowedFd<'_>, mut budget: Budget) -> io::Result<Option<(Budg
             return Ok(true);
         }
         budget.files += 1;
-        newest.see(path, stat.st_size as u64, stat.st_mtime, stat.st_mtime_nsec as u32);
-        budget.take(stat.st_blocks as u64 * 512).map_err(|_| Errno::DQUOT)?;
+        newest.see(
+            path,
+            stat.st_size as u64,
+            stat.st_mtime,
+            stat.st_mtime_nsec as u32,
+        );
+        budget
+            .take(stat.st_blocks as u64 * 512)
+            .map_err(|_| Errno::DQUOT)?;
         Ok(false)
     });
     match weighed {
@@ -120,7 +161,12 @@ fn move_names(root: BorrowedFd<'_>, to: &OwnedFd) -> io::Result<bool> {
         match rename(root, &name, to.as_fd()) {
             Ok(()) | Err(Errno::NOENT) => {}
             Err(Errno::EXIST) => all = false,
-            Err(why) => return Err(io::Error::other(format!("{}: {why}", name.to_string_lossy()))),
+            Err(why) => {
+                return Err(io::Error::other(format!(
+                    "{}: {why}",
+                    name.to_string_lossy()
+                )));
+            }
         }
     }
     rustix::fs::fsync(root)?;
@@ -131,14 +177,17 @@ fn move_names(root: BorrowedFd<'_>, to: &OwnedFd) -> io::Result<bool> {
 fn rename(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>) -> Sys<()> {
     let it = open_plain(from, name)?;
     let fds: Vec<_> = it.iter().map(AsFd::as_fd).chain([from]).collect();
-    freely(&fds, || rustix::fs::renameat_with(from, name, to, name, RenameFlags::NOREPLACE))
+    freely(&fds, || {
+        rustix::fs::renameat_with(from, name, to, name, RenameFlags::NOREPLACE)
+    })
 }
 
 /// What is excluded is this node's own, whomever it follows.
 fn give_back(tree: &OwnedFd, root: BorrowedFd<'_>, exclude: &Exclude) -> io::Result<()> {
     walk(tree.as_fd(), |dir, name, path| {
         if !exclude.matches_path(path) {
-            return Ok(statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|stat| Kind::of(stat.st_mode) == Kind::Directory));
+            return Ok(statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)
+                .is_ok_and(|stat| Kind::of(stat.st_mode) == Kind::Directory));
         }
         let to = above(tree, root, path)?;
         match rename(dir, name, to.as_fd()) {
@@ -155,17 +204,22 @@ fn above(tree: &OwnedFd, root: BorrowedFd<'_>, path: &Path) -> Sys<OwnedFd> {
     let (mut from, mut to) = (rustix::io::dup(tree)?, rustix::io::dup(root)?);
     for part in path.parent().into_iter().flat_map(Path::components) {
         let name = CString::new(part.as_os_str().as_bytes()).map_err(|_| Errno::INVAL)?;
-        to = copy::shell(from.as_fd(), &name, to.as_fd(), &mut Budget::of(u64::MAX)).map_err(|why| match why {
-            CopyError::System(why) => why,
-            CopyError::Budget(_) => Errno::NOSPC,
-        })?;
+        to = copy::shell(from.as_fd(), &name, to.as_fd(), &mut Budget::of(u64::MAX)).map_err(
+            |why| match why {
+                CopyError::System(why) => why,
+                CopyError::Budget(_) => Errno::NOSPC,
+            },
+        )?;
         from = directory(from.as_fd(), &name)?;
     }
     Ok(to)
 }
 
 /// Calls `each` with directory, name and path of everything; true: it is a directory to be walked as well.
-fn walk(tree: BorrowedFd<'_>, mut each: impl FnMut(BorrowedFd<'_>, &CStr, &Path) -> Sys<bool>) -> io::Result<()> {
+fn walk(
+    tree: BorrowedFd<'_>,
+    mut each: impl FnMut(BorrowedFd<'_>, &CStr, &Path) -> Sys<bool>,
+) -> io::Result<()> {
     let mut open = vec![(Rc::new(rustix::io::dup(tree)?), PathBuf::new())];
     let mut left: Vec<(Rc<OwnedFd>, CString, PathBuf)> = Vec::new();
     loop {
@@ -175,7 +229,9 @@ fn walk(tree: BorrowedFd<'_>, mut each: impl FnMut(BorrowedFd<'_>, &CStr, &Path)
                 left.push((dir.clone(), name, path));
             }
         }
-        let Some((dir, name, path)) = left.pop() else { return Ok(()) };
+        let Some((dir, name, path)) = left.pop() else {
+            return Ok(());
+        };
         if each((*dir).as_fd(), &name, &path)? {
             open.push((Rc::new(directory((*dir).as_fd(), &name)?), path));
         }
@@ -198,7 +254,11 @@ mod tests {
         fn new() -> Replica {
             let temp = tempfile::tempdir().unwrap();
             fs::create_dir(temp.path().join(HIDDEN)).unwrap();
-            let root = directory(rustix::fs::CWD, &CString::new(temp.path().as_os_str().as_bytes()).unwrap()).unwrap();
+            let root = directory(
+                rustix::fs::CWD,
+                &CString::new(temp.path().as_os_str().as_bytes()).unwrap(),
+            )
+            .unwrap();
             let hidden = directory(root.as_fd(), &CString::new(HIDDEN).unwrap()).unwrap();
             Replica { temp, root, hidden }
         }
@@ -214,20 +274,42 @@ mod tests {
         }
 
         fn aside(&self, exclude: &[&str]) {
-            let exclude = Exclude::new(&exclude.iter().map(|one| (*one).to_owned()).collect::<Vec<_>>()).unwrap();
+            let exclude = Exclude::new(
+                &exclude
+                    .iter()
+                    .map(|one| (*one).to_owned())
+                    .collect::<Vec<_>>(),
+            )
+            .unwrap();
             move_aside(self.root.as_fd(), &self.hidden, &exclude).unwrap();
         }
 
         fn kept(&self, of: usize, path: &str) -> Option<String> {
             let tree = &list(&self.hidden).unwrap()[of];
-            fs::read_to_string(self.temp.path().join(HIDDEN).join("kept").join(&tree.id).join("tree").join(path)).ok()
+            fs::read_to_string(
+                self.temp
+                    .path()
+                    .join(HIDDEN)
+                    .join("kept")
+                    .join(&tree.id)
+                    .join("tree")
+                    .join(path),
+            )
+            .ok()
         }
     }
 
     #[test]
     fn everything_is_there_under_its_path_and_what_is_excluded_stays_in_place() {
         let replica = Replica::new();
-        for path in ["a/b/file", "a/b/x.tmp", "cache/deep/one", "local", "top", "lost+found/x"] {
+        for path in [
+            "a/b/file",
+            "a/b/x.tmp",
+            "cache/deep/one",
+            "local",
+            "top",
+            "lost+found/x",
+        ] {
             replica.write(path, path);
         }
         announce(&replica.hidden, Uuid::new_v4(), "words").unwrap();
@@ -235,15 +317,23 @@ mod tests {
         // A killed engine's next start removes nothing that was announced.
         tidy(&replica.hidden).unwrap();
         replica.aside(&["/cache/**", "/local", "/a/b/*.tmp"]);
-        for (path, stays) in
-            [("a/b/file", false), ("top", false), ("a/b/x.tmp", true), ("cache/deep/one", true), ("local", true), ("lost+found/x", true)]
-        {
+        for (path, stays) in [
+            ("a/b/file", false),
+            ("top", false),
+            ("a/b/x.tmp", true),
+            ("cache/deep/one", true),
+            ("local", true),
+            ("lost+found/x", true),
+        ] {
             assert_eq!(replica.has(path), stays, "{path}");
             assert_eq!(replica.kept(0, path).as_deref(), (!stays).then_some(path));
         }
         count(&replica.hidden).unwrap();
         let kept = list(&replica.hidden).unwrap();
-        assert_eq!((kept.len(), kept[0].files, kept[0].whole, kept[0].moving), (1, 2, true, None));
+        assert_eq!(
+            (kept.len(), kept[0].files, kept[0].whole, kept[0].moving),
+            (1, 2, true, None)
+        );
     }
 
     #[test]
@@ -255,12 +345,22 @@ mod tests {
         announce(&replica.hidden, Uuid::new_v4(), "said again").unwrap();
         assert_eq!(list(&replica.hidden).unwrap().len(), 1);
         // Moved before the crash, and there again.
-        let tree = inside(&home(&replica.hidden).unwrap(), &list(&replica.hidden).unwrap()[0]).unwrap();
+        let tree = inside(
+            &home(&replica.hidden).unwrap(),
+            &list(&replica.hidden).unwrap()[0],
+        )
+        .unwrap();
         rename(replica.root.as_fd(), c"one", tree.as_fd()).unwrap();
         replica.write("one", "second");
         replica.aside(&[]);
         assert!(!replica.has("one") && !replica.has("two"));
-        assert_eq!((replica.kept(0, "one").as_deref(), replica.kept(0, "two").as_deref()), (Some("first"), Some("first")));
+        assert_eq!(
+            (
+                replica.kept(0, "one").as_deref(),
+                replica.kept(0, "two").as_deref()
+            ),
+            (Some("first"), Some("first"))
+        );
         assert_eq!(replica.kept(1, "one").as_deref(), Some("second"));
     }
 

@@ -34,7 +34,11 @@ pub fn names_anything(objects: &Objects, dirty: &DirtySet) -> bool {
 
 /// Whether all of it is kept: it fits, and is copied soon enough.
 pub fn fits_whole(objects: &Objects, hidden: &OwnedFd, budget: &Budget) -> io::Result<bool> {
-    let most = if copy::shares(hidden.as_fd()) { budget.limit } else { budget.limit.min(KEPT_COPY) };
+    let most = if copy::shares(hidden.as_fd()) {
+        budget.limit
+    } else {
+        budget.limit.min(KEPT_COPY)
+    };
     // Only what is certainly too much is not looked through to its end.
     Ok(weigh(objects.root(), Budget::of(most))?.is_some())
 }
@@ -62,12 +66,23 @@ pub fn keep_changes(
     }
 }
 
-fn copy_changes(objects: &Objects, dirty: &DirtySet, exclude: &Exclude, keeping: &mut Keeping) -> Result<Vec<String>, CopyError> {
+fn copy_changes(
+    objects: &Objects,
+    dirty: &DirtySet,
+    exclude: &Exclude,
+    keeping: &mut Keeping,
+) -> Result<Vec<String>, CopyError> {
     let root = objects.root();
     if dirty.is_everything() {
         for name in names(root)? {
             if name.as_bytes() != HIDDEN.as_bytes() {
-                copy::tree(root, &name, rustix::io::dup(keeping.tree())?.as_fd(), exclude, &mut keeping.budget)?;
+                copy::tree(
+                    root,
+                    &name,
+                    rustix::io::dup(keeping.tree())?.as_fd(),
+                    exclude,
+                    &mut keeping.budget,
+                )?;
             }
         }
         return Ok(Vec::new());
@@ -76,7 +91,12 @@ fn copy_changes(objects: &Objects, dirty: &DirtySet, exclude: &Exclude, keeping:
     if wanted.objects.is_empty() && wanted.directories.is_empty() {
         return Ok(Vec::new());
     }
-    let mut walk = Walk { objects, exclude, wanted, renamed_in: Vec::new() };
+    let mut walk = Walk {
+        objects,
+        exclude,
+        wanted,
+        renamed_in: Vec::new(),
+    };
     walk.all(keeping)?;
     Ok(walk.renamed_in)
 }
@@ -99,10 +119,17 @@ fn wanted(objects: &Objects, dirty: &DirtySet) -> Wanted {
         if key.level() <= Level::Object {
             add(first, entries);
         } else {
-            objects.table.known_in(first, last).into_iter().for_each(|(id, _)| add(id, entries));
+            objects
+                .table
+                .known_in(first, last)
+                .into_iter()
+                .for_each(|(id, _)| add(id, entries));
         }
     }
-    for (id, kind) in objects.table.known_in(ObjectId(dirty.birth_floor.0 + 1), ObjectId(u64::MAX)) {
+    for (id, kind) in objects
+        .table
+        .known_in(ObjectId(dirty.birth_floor.0 + 1), ObjectId(u64::MAX))
+    {
         add(id, false);
         if kind == Kind::Directory {
             add(id, true);
@@ -148,13 +175,25 @@ impl Walk<'_> {
             if kept {
                 let to = parents(self.objects.root(), &step.path, keeping)?;
                 if young {
-                    copy::tree(step.here.as_fd(), &name, to.as_fd(), self.exclude, &mut keeping.budget)?;
+                    copy::tree(
+                        step.here.as_fd(),
+                        &name,
+                        to.as_fd(),
+                        self.exclude,
+                        &mut keeping.budget,
+                    )?;
                     continue;
                 }
                 if Kind::of(stat.st_mode) == Kind::Directory {
                     copy::shell(step.here.as_fd(), &name, to.as_fd(), &mut keeping.budget)?;
                 } else {
-                    copy::one(step.here.as_fd(), &name, &stat, to.as_fd(), &mut keeping.budget)?;
+                    copy::one(
+                        step.here.as_fd(),
+                        &name,
+                        &stat,
+                        to.as_fd(),
+                        &mut keeping.budget,
+                    )?;
                 }
             }
             if Kind::of(stat.st_mode) == Kind::Directory {
@@ -176,12 +215,21 @@ impl Walk<'_> {
             self.renamed_in.push(format!("/{}", text.join("/")));
         }
         let left = names(here.as_fd())?;
-        Ok(Ancestor { here, path, left, new })
+        Ok(Ancestor {
+            here,
+            path,
+            left,
+            new,
+        })
     }
 }
 
 /// The copy of a directory, made with those above it.
-fn parents(root: BorrowedFd<'_>, path: &[CString], keeping: &mut Keeping) -> Result<OwnedFd, CopyError> {
+fn parents(
+    root: BorrowedFd<'_>,
+    path: &[CString],
+    keeping: &mut Keeping,
+) -> Result<OwnedFd, CopyError> {
     let mut from = rustix::io::dup(root)?;
     let mut to = rustix::io::dup(keeping.tree())?;
     let mut budget = keeping.budget.clone();
@@ -205,16 +253,30 @@ mod tests {
 
     /// A tree with objects known by id, the last of them `floor`.
     fn known(root: &std::path::Path, paths: &[&str]) -> (Objects, Vec<ObjectId>) {
-        let objects =
-            Objects::new(copy::directory(rustix::fs::CWD, &CString::new(root.as_os_str().as_encoded_bytes()).unwrap()).unwrap()).unwrap();
+        let objects = Objects::new(
+            copy::directory(
+                rustix::fs::CWD,
+                &CString::new(root.as_os_str().as_encoded_bytes()).unwrap(),
+            )
+            .unwrap(),
+        )
+        .unwrap();
         let mut ids = Vec::new();
         for path in paths {
             let full = root.join(path);
             let parent = full.parent().unwrap();
-            let dir = copy::directory(rustix::fs::CWD, &CString::new(parent.as_os_str().as_encoded_bytes()).unwrap()).unwrap();
+            let dir = copy::directory(
+                rustix::fs::CWD,
+                &CString::new(parent.as_os_str().as_encoded_bytes()).unwrap(),
+            )
+            .unwrap();
             let name = CString::new(full.file_name().unwrap().as_encoded_bytes()).unwrap();
             let stat = statat(&dir, &*name, AtFlags::SYMLINK_NOFOLLOW).unwrap();
-            ids.push(objects.identify(dir.as_fd(), ObjectId::ROOT, &name, &stat).unwrap());
+            ids.push(
+                objects
+                    .identify(dir.as_fd(), ObjectId::ROOT, &name, &stat)
+                    .unwrap(),
+            );
         }
         (objects, ids)
     }
@@ -233,17 +295,43 @@ mod tests {
         fs::write(root.join("d/young"), "only here").unwrap();
         fs::create_dir(root.join("d/tree")).unwrap();
         fs::write(root.join("d/tree/leaf"), "only here too").unwrap();
-        let dirty = DirtySet::new([MarkKey::extent(ids[2], 0), MarkKey::object(Aspect::Entries, ids[0])], floor);
+        let dirty = DirtySet::new(
+            [
+                MarkKey::extent(ids[2], 0),
+                MarkKey::object(Aspect::Entries, ids[0]),
+            ],
+            floor,
+        );
         let hidden = copy::directory(objects.root(), c".understudy").unwrap();
         let generation = Uuid::new_v4();
         let budget = Budget::of(1 << 20);
-        let kept = keep_changes(&objects, &hidden, (&dirty, &Exclude::default()), (generation, "diverged"), budget).unwrap().unwrap();
+        let kept = keep_changes(
+            &objects,
+            &hidden,
+            (&dirty, &Exclude::default()),
+            (generation, "diverged"),
+            budget,
+        )
+        .unwrap()
+        .unwrap();
         let tree = root.join(HIDDEN).join("kept").join(&kept.id).join("tree");
-        assert_eq!(fs::read_to_string(tree.join("d/e/changed")).unwrap(), "new words");
+        assert_eq!(
+            fs::read_to_string(tree.join("d/e/changed")).unwrap(),
+            "new words"
+        );
         assert!(!tree.join("d/e/same").exists());
-        assert_eq!(fs::read_to_string(tree.join("d/young")).unwrap(), "only here");
-        assert_eq!(fs::read_to_string(tree.join("d/tree/leaf")).unwrap(), "only here too");
-        assert_eq!(fs::metadata(tree.join("d/young")).unwrap().mtime_nsec(), fs::metadata(root.join("d/young")).unwrap().mtime_nsec());
+        assert_eq!(
+            fs::read_to_string(tree.join("d/young")).unwrap(),
+            "only here"
+        );
+        assert_eq!(
+            fs::read_to_string(tree.join("d/tree/leaf")).unwrap(),
+            "only here too"
+        );
+        assert_eq!(
+            fs::metadata(tree.join("d/young")).unwrap().mtime_nsec(),
+            fs::metadata(root.join("d/young")).unwrap().mtime_nsec()
+        );
         assert_eq!(kept.renamed_in, ["/d"]);
         assert_eq!((kept.files, kept.generation), (3, generation));
         assert_eq!(list(&hidden).unwrap(), std::slice::from_ref(&kept));
@@ -262,10 +350,21 @@ mod tests {
         let (objects, ids) = known(root, &["large"]);
         let dirty = DirtySet::new([MarkKey::object(Aspect::Content, ids[0])], ids[0]);
         let hidden = copy::directory(objects.root(), c".understudy").unwrap();
-        let refused =
-            keep_changes(&objects, &hidden, (&dirty, &Exclude::default()), (Uuid::new_v4(), "diverged"), Budget::of(4096)).unwrap_err();
+        let refused = keep_changes(
+            &objects,
+            &hidden,
+            (&dirty, &Exclude::default()),
+            (Uuid::new_v4(), "diverged"),
+            Budget::of(4096),
+        )
+        .unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::StorageFull);
-        assert_eq!(fs::read_dir(root.join(HIDDEN).join("kept")).unwrap().count(), 0);
+        assert_eq!(
+            fs::read_dir(root.join(HIDDEN).join("kept"))
+                .unwrap()
+                .count(),
+            0
+        );
     }
 
     #[test]
@@ -278,13 +377,25 @@ mod tests {
         let hidden = copy::directory(objects.root(), c".understudy").unwrap();
         let clean = DirtySet::new([], ids[0]);
         assert_eq!(
-            keep_changes(&objects, &hidden, (&clean, &Exclude::default()), (Uuid::new_v4(), ""), Budget::of(1 << 20)).unwrap(),
+            keep_changes(
+                &objects,
+                &hidden,
+                (&clean, &Exclude::default()),
+                (Uuid::new_v4(), ""),
+                Budget::of(1 << 20)
+            )
+            .unwrap(),
             None
         );
-        let all =
-            keep_changes(&objects, &hidden, (&DirtySet::everything(), &Exclude::default()), (Uuid::new_v4(), ""), Budget::of(1 << 20))
-                .unwrap()
-                .unwrap();
+        let all = keep_changes(
+            &objects,
+            &hidden,
+            (&DirtySet::everything(), &Exclude::default()),
+            (Uuid::new_v4(), ""),
+            Budget::of(1 << 20),
+        )
+        .unwrap()
+        .unwrap();
         assert_eq!(all.files, 1);
         // Killed while keeping: not listed, and gone at the next start.
         fs::create_dir_all(root.join(HIDDEN).join("kept/half/tree")).unwrap();

@@ -24,7 +24,10 @@ pub enum CopyError {
     System(#[from] Errno),
 }
 
-const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const DIRECTORY: OFlags = OFlags::RDONLY
+    .union(OFlags::DIRECTORY)
+    .union(OFlags::NOFOLLOW)
+    .union(OFlags::CLOEXEC);
 
 /// Opens a directory below `parent`.
 pub fn directory(parent: BorrowedFd<'_>, name: &CStr) -> Sys<OwnedFd> {
@@ -45,8 +48,18 @@ pub fn names(dir: BorrowedFd<'_>) -> Sys<Vec<CString>> {
 }
 
 /// Copies what `name` in `from` is into `to`, with everything below it but what is excluded. What is there already stays.
-pub fn tree(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>, exclude: &Exclude, budget: &mut Budget) -> Result<(), CopyError> {
-    let mut open = vec![(Rc::new(rustix::io::dup(from)?), Rc::new(rustix::io::dup(to)?), name.to_owned())];
+pub fn tree(
+    from: BorrowedFd<'_>,
+    name: &CStr,
+    to: BorrowedFd<'_>,
+    exclude: &Exclude,
+    budget: &mut Budget,
+) -> Result<(), CopyError> {
+    let mut open = vec![(
+        Rc::new(rustix::io::dup(from)?),
+        Rc::new(rustix::io::dup(to)?),
+        name.to_owned(),
+    )];
     while let Some((from, to, name)) = open.pop() {
         let stat = match statat(&*from, &*name, AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::NOENT) => continue,
@@ -60,7 +73,10 @@ pub fn tree(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>, exclude: &Exc
             continue;
         }
         shell((*from).as_fd(), &name, (*to).as_fd(), budget)?;
-        let inner = (Rc::new(directory((*from).as_fd(), &name)?), Rc::new(directory((*to).as_fd(), &name)?));
+        let inner = (
+            Rc::new(directory((*from).as_fd(), &name)?),
+            Rc::new(directory((*to).as_fd(), &name)?),
+        );
         for child in names((*inner.0).as_fd())? {
             open.push((inner.0.clone(), inner.1.clone(), child));
         }
@@ -69,7 +85,12 @@ pub fn tree(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>, exclude: &Exc
 }
 
 /// The directory itself, with its attributes and nothing in it; given open.
-pub fn shell(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>, budget: &mut Budget) -> Result<OwnedFd, CopyError> {
+pub fn shell(
+    from: BorrowedFd<'_>,
+    name: &CStr,
+    to: BorrowedFd<'_>,
+    budget: &mut Budget,
+) -> Result<OwnedFd, CopyError> {
     match rustix::fs::mkdirat(to, name, Mode::RWXU) {
         Ok(()) => budget.directories += 1,
         Err(Errno::EXIST) => return Ok(directory(to, name)?),
@@ -81,7 +102,13 @@ pub fn shell(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>, budget: &mut
 }
 
 /// Anything but a directory.
-pub fn one(from: BorrowedFd<'_>, name: &CStr, stat: &Stat, to: BorrowedFd<'_>, budget: &mut Budget) -> Result<(), CopyError> {
+pub fn one(
+    from: BorrowedFd<'_>,
+    name: &CStr,
+    stat: &Stat,
+    to: BorrowedFd<'_>,
+    budget: &mut Budget,
+) -> Result<(), CopyError> {
     let outcome = match Kind::of(stat.st_mode) {
         Kind::File => return file(from, name, stat, to, budget),
         Kind::Symlink => {
@@ -89,15 +116,29 @@ pub fn one(from: BorrowedFd<'_>, name: &CStr, stat: &Stat, to: BorrowedFd<'_>, b
             rustix::fs::symlinkat(&*target, to, name)
         }
         Kind::Special => {
-            let device = makedev(rustix::fs::major(stat.st_rdev), rustix::fs::minor(stat.st_rdev));
-            mknodat(to, name, FileType::from_raw_mode(stat.st_mode), Mode::from_raw_mode(stat.st_mode & 0o7777), device)
+            let device = makedev(
+                rustix::fs::major(stat.st_rdev),
+                rustix::fs::minor(stat.st_rdev),
+            );
+            mknodat(
+                to,
+                name,
+                FileType::from_raw_mode(stat.st_mode),
+                Mode::from_raw_mode(stat.st_mode & 0o7777),
+                device,
+            )
         }
         Kind::Directory => return Ok(()),
     };
     match outcome {
         Ok(()) => {
             budget.files += 1;
-            let made = openat(to, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
+            let made = openat(
+                to,
+                name,
+                OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+                Mode::empty(),
+            )?;
             rustix::fs::chownat(
                 to,
                 name,
@@ -112,10 +153,26 @@ pub fn one(from: BorrowedFd<'_>, name: &CStr, stat: &Stat, to: BorrowedFd<'_>, b
     }
 }
 
-fn file(from: BorrowedFd<'_>, name: &CStr, stat: &Stat, to: BorrowedFd<'_>, budget: &mut Budget) -> Result<(), CopyError> {
+fn file(
+    from: BorrowedFd<'_>,
+    name: &CStr,
+    stat: &Stat,
+    to: BorrowedFd<'_>,
+    budget: &mut Budget,
+) -> Result<(), CopyError> {
     let open = OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let source = openat(from, name, OFlags::RDONLY | OFlags::NONBLOCK | open, Mode::empty())?;
-    let made = match openat(to, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | open, Mode::RUSR | Mode::WUSR) {
+    let source = openat(
+        from,
+        name,
+        OFlags::RDONLY | OFlags::NONBLOCK | open,
+        Mode::empty(),
+    )?;
+    let made = match openat(
+        to,
+        name,
+        OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | open,
+        Mode::RUSR | Mode::WUSR,
+    ) {
         Err(Errno::EXIST) => return Ok(()),
         other => other?,
     };
@@ -140,10 +197,18 @@ fn content(source: BorrowedFd<'_>, made: BorrowedFd<'_>, size: u64) -> Sys<()> {
             Err(Errno::INVAL) => at,
             Err(why) => return Err(why),
         };
-        let end = sys::seek(source, at as i64, libc::SEEK_HOLE).map_or(size, |hole| hole as u64).min(size);
+        let end = sys::seek(source, at as i64, libc::SEEK_HOLE)
+            .map_or(size, |hole| hole as u64)
+            .min(size);
         while at < end {
             let (mut from, mut to) = (at, at);
-            match rustix::fs::copy_file_range(source, Some(&mut from), made, Some(&mut to), (end - at) as usize) {
+            match rustix::fs::copy_file_range(
+                source,
+                Some(&mut from),
+                made,
+                Some(&mut to),
+                (end - at) as usize,
+            ) {
                 Ok(0) => return Ok(()),
                 Ok(copied) => at += copied as u64,
                 Err(Errno::INTR) => {}
@@ -165,7 +230,14 @@ fn content(source: BorrowedFd<'_>, made: BorrowedFd<'_>, size: u64) -> Sys<()> {
 
 /// Whether files in this directory can share blocks.
 pub fn shares(dir: BorrowedFd<'_>) -> bool {
-    let unnamed = || openat(dir, c".", OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR);
+    let unnamed = || {
+        openat(
+            dir,
+            c".",
+            OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC,
+            Mode::RUSR | Mode::WUSR,
+        )
+    };
     let clone = || {
         let (one, other) = (unnamed()?, unnamed()?);
         rustix::io::pwrite(&one, &[1; 4096], 0)?;

@@ -51,7 +51,12 @@ pub struct Budget {
 impl Budget {
     /// At most this many bytes.
     pub fn of(limit: u64) -> Budget {
-        Budget { limit, bytes: 0, files: 0, directories: 0 }
+        Budget {
+            limit,
+            bytes: 0,
+            files: 0,
+            directories: 0,
+        }
     }
 
     /// The part of a file system's free space that may be used: one part in [`KEPT_SHARE`].
@@ -62,7 +67,11 @@ impl Budget {
 
     fn take(&mut self, bytes: u64) -> Result<(), CopyError> {
         self.bytes += bytes;
-        if self.bytes > self.limit { Err(CopyError::Budget(self.limit)) } else { Ok(()) }
+        if self.bytes > self.limit {
+            Err(CopyError::Budget(self.limit))
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -130,17 +139,32 @@ impl Keeping {
     /// Begins one in the hidden directory of a replica, for `generation`.
     fn begin(hidden: impl AsFd, generation: Uuid, budget: Budget) -> Sys<Keeping> {
         let home = home(hidden)?;
-        let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace([':', '-'], "");
+        let time = humantime::format_rfc3339_seconds(SystemTime::now())
+            .to_string()
+            .replace([':', '-'], "");
         let short = generation.simple().to_string();
         for number in 0..100 {
-            let id = CString::new(format!("{time}-{}{}", &short[..8], if number == 0 { String::new() } else { format!("-{number}") }));
+            let id = CString::new(format!(
+                "{time}-{}{}",
+                &short[..8],
+                if number == 0 {
+                    String::new()
+                } else {
+                    format!("-{number}")
+                }
+            ));
             let Ok(id) = id else { return Err(Errno::INVAL) };
             match mkdirat(&home, &id, Mode::RWXU) {
                 Ok(()) => {
                     let own = copy::directory(home.as_fd(), &id)?;
                     mkdirat(&own, TREE, Mode::RWXU)?;
                     let tree = copy::directory(own.as_fd(), TREE)?;
-                    return Ok(Keeping { home, id, tree, budget });
+                    return Ok(Keeping {
+                        home,
+                        id,
+                        tree,
+                        budget,
+                    });
                 }
                 Err(Errno::EXIST) => {}
                 Err(why) => return Err(why),
@@ -172,14 +196,29 @@ impl Keeping {
     }
 
     /// Makes it durable and lists it. With nothing in it, it goes and `None` is given.
-    fn finish(self, generation: Uuid, reason: &str, renamed_in: Vec<String>, whole: bool) -> io::Result<Option<Manifest>> {
+    fn finish(
+        self,
+        generation: Uuid,
+        reason: &str,
+        renamed_in: Vec<String>,
+        whole: bool,
+    ) -> io::Result<Option<Manifest>> {
         if self.budget.files + self.budget.directories == 0 && renamed_in.is_empty() {
             self.give_up()?;
             return Ok(None);
         }
         // For people only: the tree is kept without them too.
-        let newest_files = aside::weigh(self.tree(), Budget::of(u64::MAX)).ok().flatten().map(|(_, newest)| newest).unwrap_or_default();
-        let manifest = Manifest { renamed_in, newest_files, whole, ..self.manifest(generation, reason) };
+        let newest_files = aside::weigh(self.tree(), Budget::of(u64::MAX))
+            .ok()
+            .flatten()
+            .map(|(_, newest)| newest)
+            .unwrap_or_default();
+        let manifest = Manifest {
+            renamed_in,
+            newest_files,
+            whole,
+            ..self.manifest(generation, reason)
+        };
         crate::sys::syncfs(&self.tree)?;
         manifest.store(&self.home)?;
         Ok(Some(manifest))
@@ -196,7 +235,8 @@ impl Manifest {
     fn store(&self, home: &OwnedFd) -> io::Result<()> {
         let id = CString::new(self.id.as_str())?;
         let own = copy::directory(home.as_fd(), &id)?;
-        let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let flags =
+            OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let mut file = File::from(openat(&own, NEXT, flags, Mode::RUSR | Mode::WUSR)?);
         file.write_all(&serde_json::to_vec_pretty(self)?)?;
         file.sync_all()?;
@@ -224,33 +264,50 @@ pub fn list(hidden: impl AsFd) -> io::Result<Vec<Manifest>> {
 
 fn read(home: &OwnedFd, id: &CStr) -> io::Result<Option<Manifest>> {
     let own = copy::directory(home.as_fd(), id)?;
-    let file = match openat(&own, MANIFEST, OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
+    let file = match openat(
+        &own,
+        MANIFEST,
+        OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+        Mode::empty(),
+    ) {
         Err(Errno::NOENT) => return Ok(None),
         other => File::from(other?),
     };
     let mut bytes = Vec::new();
     file.take(KEPT_MANIFEST).read_to_end(&mut bytes)?;
     // What lies there may be the only copy of it, whatever happened to the words about it.
-    Ok(Some(serde_json::from_slice(&bytes).unwrap_or_else(|why| Manifest {
-        schema: SCHEMA,
-        id: id.to_string_lossy().into_owned(),
-        time: String::new(),
-        reason: format!("its manifest cannot be read: {why}"),
-        generation: Uuid::nil(),
-        files: 0,
-        directories: 0,
-        bytes: 0,
-        newest_files: Vec::new(),
-        renamed_in: Vec::new(),
-        whole: false,
-        moving: None,
+    Ok(Some(serde_json::from_slice(&bytes).unwrap_or_else(|why| {
+        Manifest {
+            schema: SCHEMA,
+            id: id.to_string_lossy().into_owned(),
+            time: String::new(),
+            reason: format!("its manifest cannot be read: {why}"),
+            generation: Uuid::nil(),
+            files: 0,
+            directories: 0,
+            bytes: 0,
+            newest_files: Vec::new(),
+            renamed_in: Vec::new(),
+            whole: false,
+            moving: None,
+        }
     })))
 }
 
 /// Copies what a kept tree holds into an empty directory; none if there is none of this name.
-pub fn export(hidden: impl AsFd, id: &str, to: BorrowedFd<'_>) -> Result<Option<Manifest>, CopyError> {
+pub fn export(
+    hidden: impl AsFd,
+    id: &str,
+    to: BorrowedFd<'_>,
+) -> Result<Option<Manifest>, CopyError> {
     let io = |why: io::Error| CopyError::System(Errno::from_io_error(&why).unwrap_or(Errno::IO));
-    let Some(tree) = list(&hidden).map_err(io)?.into_iter().find(|tree| tree.id == id) else { return Ok(None) };
+    let Some(tree) = list(&hidden)
+        .map_err(io)?
+        .into_iter()
+        .find(|tree| tree.id == id)
+    else {
+        return Ok(None);
+    };
     let from = aside::inside(&home(hidden)?, &tree).map_err(io)?;
     let mut budget = Budget::of(u64::MAX);
     for name in copy::names(from.as_fd())? {
@@ -264,8 +321,13 @@ pub fn export(hidden: impl AsFd, id: &str, to: BorrowedFd<'_>) -> Result<Option<
 /// Removes a kept tree; false if there is none of this name.
 pub fn remove(hidden: impl AsFd, id: &str) -> io::Result<bool> {
     let home = home(hidden)?;
-    let plain = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-    let Some(name) = plain.then(|| CString::new(id).ok()).flatten() else { return Ok(false) };
+    let plain = !id.is_empty()
+        && id
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    let Some(name) = plain.then(|| CString::new(id).ok()).flatten() else {
+        return Ok(false);
+    };
     match rustix::fs::statat(&home, &*name, AtFlags::SYMLINK_NOFOLLOW) {
         Err(Errno::NOENT) => return Ok(false),
         other => drop(other?),

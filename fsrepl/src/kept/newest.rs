@@ -26,11 +26,24 @@ pub struct NewestFiles(Vec<(Duration, NewestFile)>);
 impl NewestFiles {
     /// A file, with its time of modification.
     pub fn see(&mut self, path: &Path, bytes: u64, seconds: i64, nanoseconds: u32) {
-        let changed = Duration::new(seconds.clamp(0, LAST_SECOND) as u64, nanoseconds.min(999_999_999));
+        let changed = Duration::new(
+            seconds.clamp(0, LAST_SECOND) as u64,
+            nanoseconds.min(999_999_999),
+        );
         let place = self.0.partition_point(|(other, _)| *other >= changed);
         if place < NEWEST_FILES {
             let time = humantime::format_rfc3339_millis(UNIX_EPOCH + changed).to_string();
-            self.0.insert(place, (changed, NewestFile { name: readable(path), bytes, time }));
+            self.0.insert(
+                place,
+                (
+                    changed,
+                    NewestFile {
+                        name: readable(path),
+                        bytes,
+                        time,
+                    },
+                ),
+            );
             self.0.truncate(NEWEST_FILES);
         }
     }
@@ -41,11 +54,21 @@ impl NewestFiles {
 }
 
 fn readable(path: &Path) -> String {
-    let steers =
-        |c: char| c.is_control() || matches!(c, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}');
+    let steers = |c: char| {
+        c.is_control()
+            || matches!(c, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}')
+    };
     let name = path.to_string_lossy();
     let cut = name.chars().count().saturating_sub(NEWEST_NAME);
-    (cut > 0).then_some('…').into_iter().chain(name.chars().skip(cut).map(|c| if steers(c) { '?' } else { c })).collect()
+    (cut > 0)
+        .then_some('…')
+        .into_iter()
+        .chain(
+            name.chars()
+                .skip(cut)
+                .map(|c| if steers(c) { '?' } else { c }),
+        )
+        .collect()
 }
 
 #[cfg(test)]
@@ -55,9 +78,15 @@ mod tests {
     #[test]
     fn the_newest_are_named_whatever_their_names_and_times() {
         let (mut newest, long) = (NewestFiles::default(), "ä".repeat(NEWEST_NAME));
-        for (name, seconds) in
-            [("old", -1), ("3", 3), ("\x1b[2J\n\u{202e}", i64::MAX), ("1", 1), (&format!("a/{long}"), 9), ("4", 4), ("2", 2)]
-        {
+        for (name, seconds) in [
+            ("old", -1),
+            ("3", 3),
+            ("\x1b[2J\n\u{202e}", i64::MAX),
+            ("1", 1),
+            (&format!("a/{long}"), 9),
+            ("4", 4),
+            ("2", 2),
+        ] {
             newest.see(Path::new(name), 0, seconds, 0);
         }
         let names: Vec<String> = newest.found().into_iter().map(|file| file.name).collect();

@@ -65,7 +65,9 @@ pub enum Admission {
 /// Whether these names in the root of a directory are data. `lost+found` comes with a file
 /// system, the hidden directory is ours.
 pub fn has_data<'a>(names: impl IntoIterator<Item = &'a [u8]>) -> bool {
-    names.into_iter().any(|name| !matches!(name, b"." | b".." | b"lost+found" | b".understudy"))
+    names
+        .into_iter()
+        .any(|name| !matches!(name, b"." | b".." | b"lost+found" | b".understudy"))
 }
 
 /// How the local generation stands to the sender's. The rows of the table, first match wins.
@@ -95,7 +97,10 @@ fn relation(sender: &Identity, local: &Local) -> Relation {
     if sender.current.is_nil() {
         return Relation::SenderIncomplete;
     }
-    let same_set = local.identity.as_ref().filter(|identity| identity.set == sender.set);
+    let same_set = local
+        .identity
+        .as_ref()
+        .filter(|identity| identity.set == sender.set);
     let Some(own) = same_set else {
         return match (local.has_data, &local.identity) {
             (false, _) => Relation::Empty,
@@ -119,7 +124,10 @@ fn relation(sender: &Identity, local: &Local) -> Relation {
 /// times. `discard_local` is the operator's word that local data may be lost; it does not
 /// cover data that is *newer* than the sender's, because a service file may carry it for years.
 pub fn decide(sender: &Sender<'_>, local: &Local, discard_local: bool) -> Admission {
-    let tracked = local.identity.as_ref().map_or(Compare::Content, |own| tracking(sender.identity, own));
+    let tracked = local
+        .identity
+        .as_ref()
+        .map_or(Compare::Content, |own| tracking(sender.identity, own));
     match (relation(sender.identity, local), discard_local) {
         (Relation::Replaced, _) => refuse(
             "replaced",
@@ -132,26 +140,49 @@ pub fn decide(sender: &Sender<'_>, local: &Local, discard_local: bool) -> Admiss
             "the sender's disk was replaced: another one is in its place",
             "let it follow this node: move .understudy out of its directory, and remove its record in the state directory there",
         ),
-        (Relation::SenderIncomplete, _) => {
-            refuse("sender_incomplete", "the sender's own copy was never completed", "let the node that has the whole data send")
-        }
-        (Relation::Empty, _) => accept("local_empty", "the directory is empty: everything is copied", Compare::Attributes),
+        (Relation::SenderIncomplete, _) => refuse(
+            "sender_incomplete",
+            "the sender's own copy was never completed",
+            "let the node that has the whole data send",
+        ),
+        (Relation::Empty, _) => accept(
+            "local_empty",
+            "the directory is empty: everything is copied",
+            Compare::Attributes,
+        ),
         // After a crash a file can have its size and time without its content.
-        (Relation::Unfinished, _) if local.rebooted => {
-            accept("copy_unfinished", "the first copy goes on; this machine went down meanwhile, so content is compared", Compare::Content)
-        }
-        (Relation::Unfinished, _) => accept("copy_unfinished", "the first copy goes on", Compare::Attributes),
+        (Relation::Unfinished, _) if local.rebooted => accept(
+            "copy_unfinished",
+            "the first copy goes on; this machine went down meanwhile, so content is compared",
+            Compare::Content,
+        ),
+        (Relation::Unfinished, _) => accept(
+            "copy_unfinished",
+            "the first copy goes on",
+            Compare::Attributes,
+        ),
         (Relation::Same, _) if sender.lost_power && holds_more(local) => refuse(
             "sender_lost_power",
             "the sender's machine went down while both were in sync, and this node's did not: acknowledged changes may be here only",
             "run `understudy mount` on this node and `understudy receive` on the other",
         ),
-        (Relation::Same, _) => accept("same_generation", words("the same generation on both sides", tracked), tracked),
+        (Relation::Same, _) => accept(
+            "same_generation",
+            words("the same generation on both sides", tracked),
+            tracked,
+        ),
         (Relation::Older, _) if has_surplus(local) => {
-            let reason = words("the sender went on alone, and what was flushed here and had not arrived there is kept aside", tracked);
+            let reason = words(
+                "the sender went on alone, and what was flushed here and had not arrived there is kept aside",
+                tracked,
+            );
             give_up(GivesUp::Changes, accept("local_outdated", reason, tracked))
         }
-        (Relation::Older, _) => accept("local_outdated", words("the sender went on alone", tracked), tracked),
+        (Relation::Older, _) => accept(
+            "local_outdated",
+            words("the sender went on alone", tracked),
+            tracked,
+        ),
         (Relation::Newer, _) => refuse(
             "local_newer",
             "this node's data is newer: it went on alone after the sender's",
@@ -159,12 +190,18 @@ pub fn decide(sender: &Sender<'_>, local: &Local, discard_local: bool) -> Admiss
              node has, move .understudy out of this directory and start with --discard-local",
         ),
         (Relation::Diverged, true) => {
-            let reason = words("what this node changed alone is given up by --discard-local", tracked);
+            let reason = words(
+                "what this node changed alone is given up by --discard-local",
+                tracked,
+            );
             give_up(GivesUp::Changes, accept("local_discarded", reason, tracked))
         }
         (Relation::Foreign | Relation::Unmarked, true) => {
             let reason = "the local data is kept aside and given up by --discard-local";
-            give_up(GivesUp::Everything, accept("local_discarded", reason, Compare::Attributes))
+            give_up(
+                GivesUp::Everything,
+                accept("local_discarded", reason, Compare::Attributes),
+            )
         }
         (Relation::Diverged, false) => refuse(
             "diverged",
@@ -187,19 +224,27 @@ pub fn decide(sender: &Sender<'_>, local: &Local, discard_local: bool) -> Admiss
 fn words(reason: &str, compare: Compare) -> String {
     match compare {
         Compare::Changed => format!("{reason}: what changed is compared"),
-        Compare::Attributes | Compare::Content => format!("{reason}, and change tracking does not reach back: everything is compared"),
+        Compare::Attributes | Compare::Content => {
+            format!("{reason}, and change tracking does not reach back: everything is compared")
+        }
     }
 }
 
 /// Whether this node surely has all that was acknowledged in its generation.
 fn holds_more(local: &Local) -> bool {
-    let followed = local.identity.as_ref().is_some_and(|own| own.in_sync_open && own.data == Data::Uptodate);
+    let followed = local
+        .identity
+        .as_ref()
+        .is_some_and(|own| own.in_sync_open && own.data == Data::Uptodate);
     followed && !local.lost_power
 }
 
 /// Whether this node may hold what it had answered a flush for and its secondary never got.
 fn has_surplus(local: &Local) -> bool {
-    local.identity.as_ref().is_some_and(|own| own.flushed_ahead && own.role == Role::Primary && own.in_sync_open)
+    local
+        .identity
+        .as_ref()
+        .is_some_and(|own| own.flushed_ahead && own.role == Role::Primary && own.in_sync_open)
 }
 
 /// What the dirty logs of both sides are good for. They name everything in which the replicas differ if both
@@ -207,27 +252,52 @@ fn has_surplus(local: &Local) -> bool {
 /// point first; a primary that went down before it did the same still counts since the one before.
 fn tracking(sender: &Identity, own: &Identity) -> Compare {
     let counting = !sender.base.is_nil() && !own.base.is_nil();
-    let common = own.base == sender.base || own.base == sender.current || sender.base == own.current;
+    let common =
+        own.base == sender.base || own.base == sender.current || sender.base == own.current;
     let common = counting && common;
     // A disk that was put back in time does not know the last session, or lacks checkpoints of it. A checkpoint is
     // noted by the secondary first, so one apart is a crash between the two.
-    let rolled_back = own.session != sender.session || own.checkpoint.abs_diff(sender.checkpoint) > 1;
-    if common && !rolled_back { Compare::Changed } else { Compare::Content }
+    let rolled_back =
+        own.session != sender.session || own.checkpoint.abs_diff(sender.checkpoint) > 1;
+    if common && !rolled_back {
+        Compare::Changed
+    } else {
+        Compare::Content
+    }
 }
 
 fn accept(reason_code: &'static str, reason: impl Into<String>, compare: Compare) -> Admission {
-    Admission::Accept { reason: reason.into(), reason_code, compare, gives_up: GivesUp::Nothing }
+    Admission::Accept {
+        reason: reason.into(),
+        reason_code,
+        compare,
+        gives_up: GivesUp::Nothing,
+    }
 }
 
 fn give_up(gives_up: GivesUp, verdict: Admission) -> Admission {
     match verdict {
-        Admission::Accept { reason, reason_code, compare, .. } => Admission::Accept { reason, reason_code, compare, gives_up },
+        Admission::Accept {
+            reason,
+            reason_code,
+            compare,
+            ..
+        } => Admission::Accept {
+            reason,
+            reason_code,
+            compare,
+            gives_up,
+        },
         refused => refused,
     }
 }
 
 fn refuse(reason_code: &'static str, reason: &str, cure: &str) -> Admission {
-    Admission::Refuse { reason: reason.to_owned(), reason_code, cure: cure.to_owned() }
+    Admission::Refuse {
+        reason: reason.to_owned(),
+        reason_code,
+        cure: cure.to_owned(),
+    }
 }
 
 #[cfg(test)]
@@ -240,12 +310,20 @@ mod tests {
 
     fn local(identity: &Identity) -> Local {
         let lost_power = identity.lost_power(BOOT);
-        Local { identity: Some(identity.clone()), has_data: true, lost_power, rebooted: identity.boot_id != BOOT }
+        Local {
+            identity: Some(identity.clone()),
+            has_data: true,
+            lost_power,
+            rebooted: identity.boot_id != BOOT,
+        }
     }
 
     /// A pair in sync: `(sender, receiver)`.
     fn pair() -> (Identity, Identity) {
-        let mut sender = Identity { role: Role::Primary, ..Identity::create("s") };
+        let mut sender = Identity {
+            role: Role::Primary,
+            ..Identity::create("s")
+        };
         let mut receiver = Identity::join(&sender, "r");
         receiver.adopt(&sender);
         receiver.now_in_sync(BOOT.into());
@@ -259,13 +337,31 @@ mod tests {
     }
 
     fn ask(sender: &Identity, local: &Local, discard: bool) -> Admission {
-        decide(&Sender { identity: sender, lost_power: sender.lost_power(BOOT) }, local, discard)
+        decide(
+            &Sender {
+                identity: sender,
+                lost_power: sender.lost_power(BOOT),
+            },
+            local,
+            discard,
+        )
     }
 
     #[track_caller]
-    fn accepts(sender: &Identity, local: Local, discard: bool, code: &str, wanted: Compare) -> GivesUp {
+    fn accepts(
+        sender: &Identity,
+        local: Local,
+        discard: bool,
+        code: &str,
+        wanted: Compare,
+    ) -> GivesUp {
         match ask(sender, &local, discard) {
-            Admission::Accept { reason_code, compare, gives_up, .. } => {
+            Admission::Accept {
+                reason_code,
+                compare,
+                gives_up,
+                ..
+            } => {
                 assert_eq!((reason_code, compare), (code, wanted));
                 gives_up
             }
@@ -276,7 +372,9 @@ mod tests {
     #[track_caller]
     fn refuses(sender: &Identity, local: Local, discard: bool, code: &str) {
         match ask(sender, &local, discard) {
-            Admission::Refuse { reason_code, cure, .. } => {
+            Admission::Refuse {
+                reason_code, cure, ..
+            } => {
                 assert_eq!(reason_code, code);
                 assert!(!cure.is_empty());
             }
@@ -287,8 +385,17 @@ mod tests {
     #[test]
     fn empty_accepts() {
         let (sender, _) = pair();
-        accepts(&sender, Local::default(), false, "local_empty", Compare::Attributes);
-        let other = Local { identity: Some(Identity::create("x")), ..Local::default() };
+        accepts(
+            &sender,
+            Local::default(),
+            false,
+            "local_empty",
+            Compare::Attributes,
+        );
+        let other = Local {
+            identity: Some(Identity::create("x")),
+            ..Local::default()
+        };
         accepts(&sender, other, false, "local_empty", Compare::Attributes);
     }
 
@@ -304,12 +411,24 @@ mod tests {
         alone(&mut sender);
         refuses(&sender, local(&receiver), false, "replaced");
         // The new one in its place, and that one's new data.
-        accepts(&sender, Local::default(), false, "local_empty", Compare::Attributes);
+        accepts(
+            &sender,
+            Local::default(),
+            false,
+            "local_empty",
+            Compare::Attributes,
+        );
         let mut new = Identity::join(&sender, "r");
         new.adopt(&sender);
         new.now_in_sync(BOOT.into());
         sender.now_in_sync(BOOT.into());
-        accepts(&sender, local(&new), false, "same_generation", Compare::Changed);
+        accepts(
+            &sender,
+            local(&new),
+            false,
+            "same_generation",
+            Compare::Changed,
+        );
         alone(&mut new);
         refuses(&new, local(&receiver), true, "replaced");
     }
@@ -318,22 +437,46 @@ mod tests {
     fn a_replica_of_which_nothing_is_known_but_that_it_was_replaced_is_compared_in_full() {
         let (mut sender, receiver) = pair();
         sender.replace_peer();
-        accepts(&sender, local(&receiver), false, "same_generation", Compare::Content);
+        accepts(
+            &sender,
+            local(&receiver),
+            false,
+            "same_generation",
+            Compare::Content,
+        );
     }
 
     #[test]
     fn same_generation_compares_what_changed() {
         let (sender, receiver) = pair();
-        accepts(&sender, local(&receiver), false, "same_generation", Compare::Changed);
+        accepts(
+            &sender,
+            local(&receiver),
+            false,
+            "same_generation",
+            Compare::Changed,
+        );
         // The roles changed: what the former primary had in flight is in its own marks.
-        accepts(&receiver, local(&sender), false, "same_generation", Compare::Changed);
+        accepts(
+            &receiver,
+            local(&sender),
+            false,
+            "same_generation",
+            Compare::Changed,
+        );
     }
 
     #[test]
     fn a_secondary_that_lost_power_gets_what_changed() {
         let (sender, mut receiver) = pair();
         receiver.boot_id = "an earlier boot".into();
-        accepts(&sender, local(&receiver), false, "same_generation", Compare::Changed);
+        accepts(
+            &sender,
+            local(&receiver),
+            false,
+            "same_generation",
+            Compare::Changed,
+        );
     }
 
     #[test]
@@ -342,7 +485,13 @@ mod tests {
         sender.boot_id = "an earlier boot".into();
         refuses(&sender, local(&receiver), false, "sender_lost_power");
         refuses(&sender, local(&receiver), true, "sender_lost_power");
-        accepts(&receiver, local(&sender), false, "same_generation", Compare::Changed);
+        accepts(
+            &receiver,
+            local(&sender),
+            false,
+            "same_generation",
+            Compare::Changed,
+        );
     }
 
     #[test]
@@ -350,7 +499,13 @@ mod tests {
         let (mut sender, mut receiver) = pair();
         sender.boot_id = "an earlier boot".into();
         receiver.boot_id = "an earlier boot".into();
-        accepts(&sender, local(&receiver), false, "same_generation", Compare::Changed);
+        accepts(
+            &sender,
+            local(&receiver),
+            false,
+            "same_generation",
+            Compare::Changed,
+        );
     }
 
     #[test]
@@ -358,20 +513,50 @@ mod tests {
         let (mut sender, receiver) = pair();
         sender.in_sync_open = false;
         sender.boot_id = "an earlier boot".into();
-        accepts(&sender, local(&receiver), false, "same_generation", Compare::Changed);
+        accepts(
+            &sender,
+            local(&receiver),
+            false,
+            "same_generation",
+            Compare::Changed,
+        );
     }
 
     #[test]
     fn a_disk_put_back_in_time_is_compared_in_full() {
         let (mut sender, receiver) = pair();
         sender.checkpoint = receiver.checkpoint + 2;
-        accepts(&sender, local(&receiver), false, "same_generation", Compare::Content);
-        accepts(&receiver, local(&sender), false, "same_generation", Compare::Content);
+        accepts(
+            &sender,
+            local(&receiver),
+            false,
+            "same_generation",
+            Compare::Content,
+        );
+        accepts(
+            &receiver,
+            local(&sender),
+            false,
+            "same_generation",
+            Compare::Content,
+        );
         sender.checkpoint = receiver.checkpoint + 1;
-        accepts(&sender, local(&receiver), false, "same_generation", Compare::Changed);
+        accepts(
+            &sender,
+            local(&receiver),
+            false,
+            "same_generation",
+            Compare::Changed,
+        );
         alone(&mut sender);
         sender.checkpoint = receiver.checkpoint + 7;
-        accepts(&sender, local(&receiver), false, "local_outdated", Compare::Content);
+        accepts(
+            &sender,
+            local(&receiver),
+            false,
+            "local_outdated",
+            Compare::Content,
+        );
     }
 
     /// The disk of a primary was put back, which its session gave away; the session that compared everything was cut off
@@ -380,15 +565,33 @@ mod tests {
     fn a_full_compare_that_was_cut_off_begins_anew() {
         let (sender, mut receiver) = pair();
         receiver.session = sender.session + 1;
-        accepts(&sender, local(&receiver), false, "same_generation", Compare::Content);
+        accepts(
+            &sender,
+            local(&receiver),
+            false,
+            "same_generation",
+            Compare::Content,
+        );
         receiver.follow(BOOT.into());
         receiver.counts_no_more();
         receiver.session = sender.session;
-        accepts(&sender, local(&receiver), false, "same_generation", Compare::Content);
+        accepts(
+            &sender,
+            local(&receiver),
+            false,
+            "same_generation",
+            Compare::Content,
+        );
         // Until it was in sync.
         receiver.adopt(&sender);
         receiver.now_in_sync(BOOT.into());
-        accepts(&sender, local(&receiver), false, "same_generation", Compare::Changed);
+        accepts(
+            &sender,
+            local(&receiver),
+            false,
+            "same_generation",
+            Compare::Changed,
+        );
     }
 
     #[test]
@@ -396,14 +599,32 @@ mod tests {
         let (mut sender, mut receiver) = pair();
         alone(&mut sender);
         alone(&mut sender);
-        accepts(&sender, local(&receiver), false, "local_outdated", Compare::Changed);
+        accepts(
+            &sender,
+            local(&receiver),
+            false,
+            "local_outdated",
+            Compare::Changed,
+        );
         // A resync that was not finished leaves the point where it was.
         receiver.data = Data::Inconsistent;
-        accepts(&sender, local(&receiver), false, "local_outdated", Compare::Changed);
+        accepts(
+            &sender,
+            local(&receiver),
+            false,
+            "local_outdated",
+            Compare::Changed,
+        );
         // In sync with another replica meanwhile.
         sender.now_in_sync(BOOT.into());
         alone(&mut sender);
-        accepts(&sender, local(&receiver), false, "local_outdated", Compare::Content);
+        accepts(
+            &sender,
+            local(&receiver),
+            false,
+            "local_outdated",
+            Compare::Content,
+        );
     }
 
     #[test]
@@ -412,10 +633,22 @@ mod tests {
         alone(&mut sender);
         receiver.adopt(&sender);
         receiver.now_in_sync(BOOT.into());
-        accepts(&sender, local(&receiver), false, "same_generation", Compare::Changed);
+        accepts(
+            &sender,
+            local(&receiver),
+            false,
+            "same_generation",
+            Compare::Changed,
+        );
         // Promoted, and the former primary returns.
         alone(&mut receiver);
-        accepts(&receiver, local(&sender), false, "local_outdated", Compare::Changed);
+        accepts(
+            &receiver,
+            local(&sender),
+            false,
+            "local_outdated",
+            Compare::Changed,
+        );
     }
 
     #[test]
@@ -425,19 +658,43 @@ mod tests {
         let before = receiver.current;
         receiver.follow(BOOT.into());
         receiver.put_back(sender.current);
-        assert_eq!((receiver.data, receiver.current, receiver.yielded_to), (Data::Outdated, before, Some(sender.current)));
-        accepts(&sender, local(&receiver), false, "local_outdated", Compare::Content);
+        assert_eq!(
+            (receiver.data, receiver.current, receiver.yielded_to),
+            (Data::Outdated, before, Some(sender.current))
+        );
+        accepts(
+            &sender,
+            local(&receiver),
+            false,
+            "local_outdated",
+            Compare::Content,
+        );
         // It is promoted, and the former primary returns: that one has what the other lacks.
         alone(&mut receiver);
         refuses(&receiver, local(&sender), false, "diverged");
-        assert_eq!(accepts(&receiver, local(&sender), true, "local_discarded", Compare::Content), GivesUp::Changes);
+        assert_eq!(
+            accepts(
+                &receiver,
+                local(&sender),
+                true,
+                "local_discarded",
+                Compare::Content
+            ),
+            GivesUp::Changes
+        );
     }
 
     #[test]
     fn what_never_was_in_sync_is_compared_in_full() {
         let (mut sender, receiver) = pair();
         sender.base = Uuid::nil();
-        accepts(&sender, local(&receiver), false, "same_generation", Compare::Content);
+        accepts(
+            &sender,
+            local(&receiver),
+            false,
+            "same_generation",
+            Compare::Content,
+        );
     }
 
     #[test]
@@ -446,7 +703,15 @@ mod tests {
         alone(&mut receiver);
         refuses(&sender, local(&receiver), false, "local_newer");
         refuses(&sender, local(&receiver), true, "local_newer");
-        refuses(&sender, Local { has_data: false, ..local(&receiver) }, false, "local_newer");
+        refuses(
+            &sender,
+            Local {
+                has_data: false,
+                ..local(&receiver)
+            },
+            false,
+            "local_newer",
+        );
     }
 
     #[test]
@@ -455,7 +720,16 @@ mod tests {
         alone(&mut sender);
         alone(&mut receiver);
         refuses(&sender, local(&receiver), false, "diverged");
-        assert_eq!(accepts(&sender, local(&receiver), true, "local_discarded", Compare::Changed), GivesUp::Changes);
+        assert_eq!(
+            accepts(
+                &sender,
+                local(&receiver),
+                true,
+                "local_discarded",
+                Compare::Changed
+            ),
+            GivesUp::Changes
+        );
     }
 
     #[test]
@@ -474,9 +748,21 @@ mod tests {
         let mut joined = Identity::join(&sender, "r");
         joined.boot_id = BOOT.into();
         alone(&mut sender);
-        accepts(&sender, local(&joined), false, "copy_unfinished", Compare::Attributes);
+        accepts(
+            &sender,
+            local(&joined),
+            false,
+            "copy_unfinished",
+            Compare::Attributes,
+        );
         joined.boot_id = "an earlier boot".into();
-        accepts(&sender, local(&joined), false, "copy_unfinished", Compare::Content);
+        accepts(
+            &sender,
+            local(&joined),
+            false,
+            "copy_unfinished",
+            Compare::Content,
+        );
     }
 
     #[test]
@@ -484,10 +770,31 @@ mod tests {
         let (sender, _) = pair();
         let foreign = local(&Identity::create("x"));
         refuses(&sender, foreign.clone(), false, "other_set");
-        assert_eq!(accepts(&sender, foreign, true, "local_discarded", Compare::Attributes), GivesUp::Everything);
-        let unmarked = Local { has_data: true, ..Local::default() };
+        assert_eq!(
+            accepts(
+                &sender,
+                foreign,
+                true,
+                "local_discarded",
+                Compare::Attributes
+            ),
+            GivesUp::Everything
+        );
+        let unmarked = Local {
+            has_data: true,
+            ..Local::default()
+        };
         refuses(&sender, unmarked.clone(), false, "unrelated_data");
-        assert_eq!(accepts(&sender, unmarked, true, "local_discarded", Compare::Attributes), GivesUp::Everything);
+        assert_eq!(
+            accepts(
+                &sender,
+                unmarked,
+                true,
+                "local_discarded",
+                Compare::Attributes
+            ),
+            GivesUp::Everything
+        );
     }
 
     #[test]
@@ -517,7 +824,16 @@ mod tests {
                 (state >> 11) % limit
             };
             let (sender, receiver) = pair();
-            let mut disks = [Disk { identity: sender, counts_since: 0 }, Disk { identity: receiver, counts_since: 0 }];
+            let mut disks = [
+                Disk {
+                    identity: sender,
+                    counts_since: 0,
+                },
+                Disk {
+                    identity: receiver,
+                    counts_since: 0,
+                },
+            ];
             let mut equal_at = 0;
             let mut snapshot = disks.clone();
             let (mut taken_at, mut rolled_back) = (0, false);
@@ -555,20 +871,30 @@ mod tests {
                     // A session that is cut off before its end: both know its number.
                     6 => {
                         let sender = disks[one].identity.clone();
-                        let Admission::Accept { compare, .. } = ask(&sender, &local(&disks[1 - one].identity), true) else { continue };
+                        let Admission::Accept { compare, .. } =
+                            ask(&sender, &local(&disks[1 - one].identity), true)
+                        else {
+                            continue;
+                        };
                         let session = disks[0].identity.session.max(disks[1].identity.session) + 1;
                         let other = &mut disks[1 - one].identity;
                         other.follow(BOOT.into());
                         if compare != Compare::Changed {
                             other.counts_no_more();
                         }
-                        disks.iter_mut().for_each(|disk| disk.identity.session = session);
+                        disks
+                            .iter_mut()
+                            .for_each(|disk| disk.identity.session = session);
                     }
                     _ => {}
                 }
             }
             let verdict = ask(&disks[0].identity, &local(&disks[1].identity), true);
-            if let Admission::Accept { compare: Compare::Changed, .. } = verdict {
+            if let Admission::Accept {
+                compare: Compare::Changed,
+                ..
+            } = verdict
+            {
                 let reach = disks.iter().all(|disk| disk.counts_since <= equal_at);
                 assert!(reach && !rolled_back, "seed {seed}: {verdict:?}");
             }
@@ -577,7 +903,12 @@ mod tests {
 
     #[test]
     fn what_counts_as_data() {
-        assert!(!has_data([b".".as_slice(), b"..", b"lost+found", b".understudy"]));
+        assert!(!has_data([
+            b".".as_slice(),
+            b"..",
+            b"lost+found",
+            b".understudy"
+        ]));
         assert!(has_data([b"lost+found".as_slice(), b"file"]));
         assert!(!has_data([]));
     }

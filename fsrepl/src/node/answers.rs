@@ -1,7 +1,8 @@
 //! Answers on the control socket.
 
 use super::api::{
-    DONE, Holding, Kept, KeptTree, Lag, Recorded, Renewed, Request, Resync, ResyncPhase, SCHEMA, Status, Synced, VerifyStopped, View, say,
+    DONE, Holding, Kept, KeptTree, Lag, Recorded, Renewed, Request, Resync, ResyncPhase, SCHEMA,
+    Status, Synced, VerifyStopped, View, say,
 };
 use super::change::Change;
 use super::estimate::estimate;
@@ -32,7 +33,11 @@ fn resync(shared: &Shared) -> Option<Resync> {
     let progress = progress.as_ref()?;
     let get = |value: &std::sync::atomic::AtomicU64| value.load(Relaxed);
     Some(Resync {
-        phase: if progress.names.load(Relaxed) { ResyncPhase::Names } else { ResyncPhase::Content },
+        phase: if progress.names.load(Relaxed) {
+            ResyncPhase::Names
+        } else {
+            ResyncPhase::Content
+        },
         bytes_total: get(&progress.bytes.0),
         bytes_done: get(&progress.bytes.1),
         bytes_sent: get(&progress.bytes.2),
@@ -60,34 +65,66 @@ pub(super) fn primary(shared: &Arc<Shared>, request: Request) -> Result<Value, F
             say(DONE)
         }
         Request::Sync {} => say(sync(shared)?),
-        Request::Estimate {} => say(estimate(&shared.volume.objects, &shared.activity_log.dirty())),
+        Request::Estimate {} => say(estimate(
+            &shared.volume.objects,
+            &shared.activity_log.dirty(),
+        )),
         Request::Resync { full } => resync_now(shared, full),
-        Request::Kept {} => say(Kept { schema: SCHEMA, kept: kept(shared), consistent: None }),
-        Request::KeptExport { id, to } => say(keeping::export(&hidden_of(shared)?, (&id, &shared.options.dir), &to)?),
+        Request::Kept {} => say(Kept {
+            schema: SCHEMA,
+            kept: kept(shared),
+            consistent: None,
+        }),
+        Request::KeptExport { id, to } => say(keeping::export(
+            &hidden_of(shared)?,
+            (&id, &shared.options.dir),
+            &to,
+        )?),
         Request::KeptRemove { id } => {
             let removed = keeping::remove(&hidden_of(shared)?, &id);
             shared.status.changed();
             removed.and(say(DONE))
         }
-        Request::Verify { repair, direct, max_rate } => say(super::verify::begin(shared, repair, Manner { direct, max_rate })?),
+        Request::Verify {
+            repair,
+            direct,
+            max_rate,
+        } => say(super::verify::begin(
+            shared,
+            repair,
+            Manner { direct, max_rate },
+        )?),
         Request::VerifyLook {} => say(shared.verify.look()?),
-        Request::VerifyStop {} => say(VerifyStopped { schema: SCHEMA, stopped: shared.verify.stop() }),
-        Request::Seal {} | Request::KeptRestore { .. } => {
-            Err(Failure::new(FailureKind::Refused, "cannot do that", "this node is the primary", "ask on the secondary"))
-        }
+        Request::VerifyStop {} => say(VerifyStopped {
+            schema: SCHEMA,
+            stopped: shared.verify.stop(),
+        }),
+        Request::Seal {} | Request::KeptRestore { .. } => Err(Failure::new(
+            FailureKind::Refused,
+            "cannot do that",
+            "this node is the primary",
+            "ask on the secondary",
+        )),
     }
 }
 
 /// Begins a session anew; with `full` it compares everything, whatever the change tracking says.
 fn resync_now(shared: &Arc<Shared>, full: bool) -> Result<Value, Failure> {
     shared.full_wanted.fetch_or(full, SeqCst);
-    let words = if full { "a full compare was asked for" } else { "a resync was asked for" };
+    let words = if full {
+        "a full compare was asked for"
+    } else {
+        "a resync was asked for"
+    };
     shared.primary.drop_peer(words, "asked");
     say(DONE)
 }
 
 fn kept(shared: &Arc<Shared>) -> Vec<KeptTree> {
-    hidden_of(shared).map_or_else(|_| Vec::new(), |hidden| keeping::list(&hidden, &shared.options.dir))
+    hidden_of(shared).map_or_else(
+        |_| Vec::new(),
+        |hidden| keeping::list(&hidden, &shared.options.dir),
+    )
 }
 
 fn hidden_of(shared: &Arc<Shared>) -> Result<OwnedFd, Failure> {
@@ -102,13 +139,18 @@ pub(super) fn patience(wait_ms: u64) -> Duration {
 fn watch(shared: &Arc<Shared>, seen: u64, patience: Duration) -> View {
     let version = shared.status.wait(seen, patience);
     // Before the state, which changes before replies are let go.
-    let holding =
-        shared.holding.lock().as_ref().map(|(since, why)| Holding { seconds: since.elapsed().as_secs_f64(), reason: why.clone() });
+    let holding = shared.holding.lock().as_ref().map(|(since, why)| Holding {
+        seconds: since.elapsed().as_secs_f64(),
+        reason: why.clone(),
+    });
     let (line, since) = shared.status.get();
     let (way, age) = shared.primary.on_way();
     let congested = line.state == State::Prim && shared.primary.is_congested();
     View {
-        congestion: congested.then_some(Lag { bytes: way.bytes, seconds: age.as_secs_f64() }),
+        congestion: congested.then_some(Lag {
+            bytes: way.bytes,
+            seconds: age.as_secs_f64(),
+        }),
         role: "primary".into(),
         serving: shared.mounted.load(SeqCst),
         session: shared.primary.attached().is_some(),
@@ -146,7 +188,12 @@ fn degrade(shared: &Arc<Shared>, from: Uuid) -> Result<Value, Failure> {
     if identity.current == from {
         shared.renew(from);
     } else if !identity.history.contains(&from) {
-        return Err(Failure::new(FailureKind::Refused, "cannot go on", "this replica is not at that generation yet", "ask again"));
+        return Err(Failure::new(
+            FailureKind::Refused,
+            "cannot go on",
+            "this replica is not at that generation yet",
+            "ask again",
+        ));
     }
     say(DONE)
 }
@@ -159,14 +206,29 @@ fn renew(shared: &Arc<Shared>, from: Uuid) -> Result<Renewed, Failure> {
         let (line, _) = shared.status.get();
         let refused = line.cause.map(|_| line.reason);
         shared.renew(from);
-        return Ok(Renewed { schema: SCHEMA, refused, cause: line.cause, ..Renewed::default() });
+        return Ok(Renewed {
+            schema: SCHEMA,
+            refused,
+            cause: line.cause,
+            ..Renewed::default()
+        });
     }
     match identity.history.iter().position(|past| *past == from) {
         Some(at) => {
             let superseded = identity.history[..at].to_vec();
-            Ok(Renewed { schema: SCHEMA, generation: Some(identity.current), superseded, ..Renewed::default() })
+            Ok(Renewed {
+                schema: SCHEMA,
+                generation: Some(identity.current),
+                superseded,
+                ..Renewed::default()
+            })
         }
-        None => Err(Failure::new(FailureKind::Refused, "cannot go on", "this replica was never at that generation", "")),
+        None => Err(Failure::new(
+            FailureKind::Refused,
+            "cannot go on",
+            "this replica was never at that generation",
+            "",
+        )),
     }
 }
 
@@ -174,13 +236,23 @@ fn renew(shared: &Arc<Shared>, from: Uuid) -> Result<Renewed, Failure> {
 fn record(shared: &Arc<Shared>, change: &Change) -> Result<Recorded, Failure> {
     if change.ends_session() && !shared.fenced.load(SeqCst) {
         let cure = "stop the application and its engine first";
-        return Err(Failure::new(FailureKind::Refused, "cannot give up this history", "this node serves it", cure));
+        return Err(Failure::new(
+            FailureKind::Refused,
+            "cannot give up this history",
+            "this node serves it",
+            cure,
+        ));
     }
     if !change.fits(&shared.identity.lock()) {
-        return Err(stale_change("it was meant for another session or generation"));
+        return Err(stale_change(
+            "it was meant for another session or generation",
+        ));
     }
     shared.store_identity(|identity| change.apply(identity))?;
-    Ok(Recorded { schema: SCHEMA, identity: Some(shared.identity.lock().clone()) })
+    Ok(Recorded {
+        schema: SCHEMA,
+        identity: Some(shared.identity.lock().clone()),
+    })
 }
 
 pub(super) fn stale_change(why: &str) -> Failure {
@@ -236,16 +308,39 @@ pub(super) fn state(line: StateLine, since: SystemTime) -> Status {
 
 /// Everything written so far is on stable storage, on both nodes if the pair is a mirror.
 fn sync(shared: &Arc<Shared>) -> Result<Synced, Failure> {
-    let failed = |why: String| Failure::new(FailureKind::Failed, "cannot sync", why, "see the engine's log");
+    let failed = |why: String| {
+        Failure::new(
+            FailureKind::Failed,
+            "cannot sync",
+            why,
+            "see the engine's log",
+        )
+    };
     shared.volume.objects.write_old_times(0);
     let (sender, answered) = bounded(1);
     let both = shared.primary.mode() == Mode::Mirror;
-    shared.primary.request(kind::SYNC_ALL, (shared.volume.objects.table.floor(), 0), sender);
+    shared.primary.request(
+        kind::SYNC_ALL,
+        (shared.volume.objects.table.floor(), 0),
+        sender,
+    );
     crate::sys::syncfs(&shared.root).map_err(|why| failed(why.to_string()))?;
     shared.primary.help();
     match answered.recv_timeout(crate::limits::SYNC_PATIENCE) {
-        Ok(Ok(())) => Ok(Synced { schema: SCHEMA, nodes: if both && shared.primary.mode() == Mode::Mirror { 2 } else { 1 } }),
+        Ok(Ok(())) => Ok(Synced {
+            schema: SCHEMA,
+            nodes: if both && shared.primary.mode() == Mode::Mirror {
+                2
+            } else {
+                1
+            },
+        }),
         Ok(Err(why)) => Err(failed(why.to_string())),
-        Err(_) => Err(Failure::new(FailureKind::TimedOut, "cannot sync", "the secondary's disk has not answered", "try again")),
+        Err(_) => Err(Failure::new(
+            FailureKind::TimedOut,
+            "cannot sync",
+            "the secondary's disk has not answered",
+            "try again",
+        )),
     }
 }

@@ -158,8 +158,16 @@ pub struct View {
 }
 
 /// The codes by which a secondary of a former version, which says no cause, turns its primary away.
-const FORMER_REFUSALS: [&str; 8] =
-    ["replaced", "sender_replaced", "sender_incomplete", "sender_lost_power", "local_newer", "diverged", "other_set", "unrelated_data"];
+const FORMER_REFUSALS: [&str; 8] = [
+    "replaced",
+    "sender_replaced",
+    "sender_incomplete",
+    "sender_lost_power",
+    "local_newer",
+    "diverged",
+    "other_set",
+    "unrelated_data",
+];
 
 impl View {
     /// The application's side.
@@ -176,8 +184,8 @@ impl View {
 
     /// The secondary turned its primary away.
     pub fn follow_refused(&self) -> bool {
-        let refused =
-            self.cause == Some(Cause::PrimaryRefused) || self.cause.is_none() && FORMER_REFUSALS.contains(&self.reason_code.as_str());
+        let refused = self.cause == Some(Cause::PrimaryRefused)
+            || self.cause.is_none() && FORMER_REFUSALS.contains(&self.reason_code.as_str());
         !self.is_primary() && self.state == State::Wait && refused
     }
 }
@@ -205,7 +213,9 @@ pub struct Directory {
 }
 
 /// What a resync is at.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum ResyncPhase {
     /// Directories are compared.
@@ -243,16 +253,22 @@ pub struct Resync {
 impl Resync {
     /// Several that run at the same time, as one: the last ends it. None: none runs.
     pub fn sum<'a>(all: impl IntoIterator<Item = &'a Option<Resync>>) -> Option<Resync> {
-        all.into_iter().flatten().cloned().reduce(|one, other| Resync {
-            phase: one.phase.min(other.phase),
-            bytes_total: one.bytes_total + other.bytes_total,
-            bytes_done: one.bytes_done + other.bytes_done,
-            bytes_sent: one.bytes_sent + other.bytes_sent,
-            files_total: one.files_total + other.files_total,
-            files_done: one.files_done + other.files_done,
-            rate_bytes_per_second: one.rate_bytes_per_second + other.rate_bytes_per_second,
-            eta_seconds: one.eta_seconds.zip(other.eta_seconds).map(|(one, other)| one.max(other)),
-        })
+        all.into_iter()
+            .flatten()
+            .cloned()
+            .reduce(|one, other| Resync {
+                phase: one.phase.min(other.phase),
+                bytes_total: one.bytes_total + other.bytes_total,
+                bytes_done: one.bytes_done + other.bytes_done,
+                bytes_sent: one.bytes_sent + other.bytes_sent,
+                files_total: one.files_total + other.files_total,
+                files_done: one.files_done + other.files_done,
+                rate_bytes_per_second: one.rate_bytes_per_second + other.rate_bytes_per_second,
+                eta_seconds: one
+                    .eta_seconds
+                    .zip(other.eta_seconds)
+                    .map(|(one, other)| one.max(other)),
+            })
     }
 }
 
@@ -468,7 +484,10 @@ pub trait Together: Sized {
 
 /// The place of the worst; of equals the first.
 fn worst<T>(answers: &[(String, T)], weight: impl Fn(&T) -> u8) -> usize {
-    (0..answers.len()).rev().max_by_key(|&place| weight(&answers[place].1)).unwrap_or(0)
+    (0..answers.len())
+        .rev()
+        .max_by_key(|&place| weight(&answers[place].1))
+        .unwrap_or(0)
 }
 
 impl Together for Confirmed {
@@ -480,22 +499,40 @@ impl Together for Confirmed {
 impl Together for Synced {
     /// Flushed on both nodes when it is in all directories.
     fn together(answers: Vec<(String, Synced)>) -> Synced {
-        Synced { schema: SCHEMA, nodes: answers.iter().map(|(_, synced)| synced.nodes).min().unwrap_or(1) }
+        Synced {
+            schema: SCHEMA,
+            nodes: answers
+                .iter()
+                .map(|(_, synced)| synced.nodes)
+                .min()
+                .unwrap_or(1),
+        }
     }
 }
 
 impl Together for VerifyStopped {
     fn together(answers: Vec<(String, VerifyStopped)>) -> VerifyStopped {
-        VerifyStopped { schema: SCHEMA, stopped: answers.iter().any(|(_, one)| one.stopped) }
+        VerifyStopped {
+            schema: SCHEMA,
+            stopped: answers.iter().any(|(_, one)| one.stopped),
+        }
     }
 }
 
 impl Together for Kept {
     fn together(answers: Vec<(String, Kept)>) -> Kept {
-        let mut whole = Kept { schema: SCHEMA, ..Kept::default() };
+        let mut whole = Kept {
+            schema: SCHEMA,
+            ..Kept::default()
+        };
         for (name, answer) in answers {
             whole.consistent = whole.consistent.or(answer.consistent);
-            whole.kept.extend(answer.kept.into_iter().map(|tree| KeptTree { directory: Some(name.clone()), ..tree }));
+            whole
+                .kept
+                .extend(answer.kept.into_iter().map(|tree| KeptTree {
+                    directory: Some(name.clone()),
+                    ..tree
+                }));
         }
         whole
     }
@@ -512,7 +549,13 @@ impl Together for super::estimate::Estimate {
             attributes: sum(|one| one.attributes),
             bytes_at_most: sum(|one| one.bytes_at_most),
             more: answers.iter().any(|(_, one)| one.more),
-            by_directory: answers.iter().map(|(name, one)| Self { directory_name: Some(name.clone()), ..one.clone() }).collect(),
+            by_directory: answers
+                .iter()
+                .map(|(name, one)| Self {
+                    directory_name: Some(name.clone()),
+                    ..one.clone()
+                })
+                .collect(),
             directory_name: None,
         }
     }
@@ -525,7 +568,10 @@ impl Together for VerifyStatus {
         let sum = |count: fn(&VerifyStatus) -> u64| answers.iter().map(|(_, one)| count(one)).sum();
         let left = answers.iter().filter_map(|(_, one)| one.left_count);
         let found = |(name, one): &(String, VerifyStatus)| {
-            let named = |found: &DirectoryDifference| DirectoryDifference { directory: Some(name.clone()), ..found.clone() };
+            let named = |found: &DirectoryDifference| DirectoryDifference {
+                directory: Some(name.clone()),
+                ..found.clone()
+            };
             one.differences.iter().map(named).collect::<Vec<_>>()
         };
         VerifyStatus {
@@ -537,10 +583,22 @@ impl Together for VerifyStatus {
             rechecked: sum(|one| one.rechecked),
             difference_count: sum(|one| one.difference_count),
             left_count: left.clone().next().map(|_| left.sum()),
-            eta_seconds: answers.iter().filter_map(|(_, one)| one.eta_seconds).max_by(f64::total_cmp),
-            seconds: answers.iter().map(|(_, one)| one.seconds).fold(0.0, f64::max),
+            eta_seconds: answers
+                .iter()
+                .filter_map(|(_, one)| one.eta_seconds)
+                .max_by(f64::total_cmp),
+            seconds: answers
+                .iter()
+                .map(|(_, one)| one.seconds)
+                .fold(0.0, f64::max),
             differences: answers.iter().flat_map(found).collect(),
-            by_directory: answers.iter().map(|(name, one)| VerifyStatus { directory_name: Some(name.clone()), ..one.clone() }).collect(),
+            by_directory: answers
+                .iter()
+                .map(|(name, one)| VerifyStatus {
+                    directory_name: Some(name.clone()),
+                    ..one.clone()
+                })
+                .collect(),
             ..speaks
         }
     }
@@ -559,17 +617,40 @@ impl Together for Status {
         let mut counters = BTreeMap::new();
         for (key, count) in answers.iter().flat_map(|(_, one)| &one.counters) {
             let all: &mut u64 = counters.entry(key.clone()).or_default();
-            *all = if key == "on_way_milliseconds" { *count.max(all) } else { *all + count };
+            *all = if key == "on_way_milliseconds" {
+                *count.max(all)
+            } else {
+                *all + count
+            };
         }
-        let begun: Vec<(String, VerifyStatus)> =
-            answers.iter().filter_map(|(name, one)| Some((name.clone(), one.verify.clone()?))).collect();
-        let kept = answers.iter().map(|(name, one)| (name.clone(), Kept { kept: one.kept.clone(), ..Kept::default() })).collect();
+        let begun: Vec<(String, VerifyStatus)> = answers
+            .iter()
+            .filter_map(|(name, one)| Some((name.clone(), one.verify.clone()?)))
+            .collect();
+        let kept = answers
+            .iter()
+            .map(|(name, one)| {
+                (
+                    name.clone(),
+                    Kept {
+                        kept: one.kept.clone(),
+                        ..Kept::default()
+                    },
+                )
+            })
+            .collect();
         Status {
             resync: Resync::sum(answers.iter().map(|(_, one)| &one.resync)),
             verify: (!begun.is_empty()).then(|| VerifyStatus::together(begun)),
             kept: Kept::together(kept).kept,
             counters,
-            by_directory: answers.into_iter().map(|(name, one)| Status { directory_name: Some(name), ..one }).collect(),
+            by_directory: answers
+                .into_iter()
+                .map(|(name, one)| Status {
+                    directory_name: Some(name),
+                    ..one
+                })
+                .collect(),
             ..speaks
         }
     }
@@ -585,7 +666,10 @@ mod tests {
 
     #[test]
     fn a_sync_is_on_both_nodes_when_it_is_in_all_directories() {
-        let synced = |nodes| Synced { schema: SCHEMA, nodes };
+        let synced = |nodes| Synced {
+            schema: SCHEMA,
+            nodes,
+        };
         assert_eq!(both(synced(2), synced(1)), synced(1));
     }
 
@@ -598,11 +682,30 @@ mod tests {
             counters: [("sequence".into(), sent)].into(),
             ..Status::default()
         };
-        let resync = Some(Resync { bytes_total: 5, ..Resync::default() });
-        let whole = both(status(State::Prim, "p", 3, None), status(State::Alone, "a", 4, resync.clone()));
-        assert_eq!((whole.state, whole.reason.as_str(), whole.counters["sequence"]), (State::Alone, "a", 7));
+        let resync = Some(Resync {
+            bytes_total: 5,
+            ..Resync::default()
+        });
+        let whole = both(
+            status(State::Prim, "p", 3, None),
+            status(State::Alone, "a", 4, resync.clone()),
+        );
+        assert_eq!(
+            (
+                whole.state,
+                whole.reason.as_str(),
+                whole.counters["sequence"]
+            ),
+            (State::Alone, "a", 7)
+        );
         assert_eq!((whole.resync, whole.verify), (resync, None));
-        assert_eq!((whole.by_directory[1].directory_name.as_deref(), whole.by_directory[0].state), (Some("wal"), State::Prim));
+        assert_eq!(
+            (
+                whole.by_directory[1].directory_name.as_deref(),
+                whole.by_directory[0].state
+            ),
+            (Some("wal"), State::Prim)
+        );
     }
 
     #[test]
@@ -620,21 +723,55 @@ mod tests {
                 .collect(),
             ..VerifyStatus::default()
         };
-        let whole = both(look(VerifyPhase::Done, 2, None), look(VerifyPhase::Comparing, 1, None));
-        assert_eq!((whole.running, whole.phase, whole.difference_count, whole.left_count), (true, VerifyPhase::Comparing, 3, None));
+        let whole = both(
+            look(VerifyPhase::Done, 2, None),
+            look(VerifyPhase::Comparing, 1, None),
+        );
+        assert_eq!(
+            (
+                whole.running,
+                whole.phase,
+                whole.difference_count,
+                whole.left_count
+            ),
+            (true, VerifyPhase::Comparing, 3, None)
+        );
         assert_eq!(whole.differences[2].directory.as_deref(), Some("wal"));
-        let ended = both(look(VerifyPhase::Stopped, 0, None), look(VerifyPhase::Done, 1, Some(0)));
-        assert_eq!((ended.running, ended.phase, ended.left_count), (false, VerifyPhase::Stopped, Some(0)));
+        let ended = both(
+            look(VerifyPhase::Stopped, 0, None),
+            look(VerifyPhase::Done, 1, Some(0)),
+        );
+        assert_eq!(
+            (ended.running, ended.phase, ended.left_count),
+            (false, VerifyPhase::Stopped, Some(0))
+        );
     }
 
     #[test]
     fn resyncs_add_up() {
-        let resync =
-            |bytes: u64, eta: Option<f64>| Some(Resync { bytes_total: bytes, bytes_done: 1, eta_seconds: eta, ..Resync::default() });
-        assert_eq!(Resync::sum(&[resync(5, Some(2.0)), None]), resync(5, Some(2.0)));
+        let resync = |bytes: u64, eta: Option<f64>| {
+            Some(Resync {
+                bytes_total: bytes,
+                bytes_done: 1,
+                eta_seconds: eta,
+                ..Resync::default()
+            })
+        };
+        assert_eq!(
+            Resync::sum(&[resync(5, Some(2.0)), None]),
+            resync(5, Some(2.0))
+        );
         let sum = Resync::sum(&[resync(5, Some(2.0)), resync(7, Some(9.5))]).unwrap();
-        assert_eq!((sum.bytes_total, sum.bytes_done, sum.eta_seconds), (12, 2, Some(9.5)));
-        assert_eq!(Resync::sum(&[resync(5, Some(2.0)), resync(7, None)]).unwrap().eta_seconds, None);
+        assert_eq!(
+            (sum.bytes_total, sum.bytes_done, sum.eta_seconds),
+            (12, 2, Some(9.5))
+        );
+        assert_eq!(
+            Resync::sum(&[resync(5, Some(2.0)), resync(7, None)])
+                .unwrap()
+                .eta_seconds,
+            None
+        );
         assert_eq!(Resync::sum(&[None, None]), None);
     }
 
@@ -644,7 +781,10 @@ mod tests {
         let said = r#"{"version":3,"pid":9,"role":"primary","state":"WAIT","data":"uptodate","reason_code":"x","reason":"y","serving":true,
             "session":false,"in_sync":false,"holding":null,"identity":null,"resync":null}"#;
         let view: View = serde_json::from_str(said).unwrap();
-        assert_eq!((view.state, view.cause, view.over, view.kept.len()), (State::Wait, None, false, 0));
+        assert_eq!(
+            (view.state, view.cause, view.over, view.kept.len()),
+            (State::Wait, None, false, 0)
+        );
     }
 
     fn view(role: &str, code: &str, more: (&str, Value)) -> View {
@@ -659,9 +799,18 @@ mod tests {
 
     #[test]
     fn the_cause_counts_and_no_words() {
-        assert_eq!(view("primary", "failed", ("cause", json!("superseded"))).ending(), Some(Cause::Superseded));
-        assert_eq!(view("primary", "failed", ("cause", json!("of tomorrow"))).ending(), Some(Cause::Failed));
-        assert_eq!(view("primary", "connecting", ("cause", Value::Null)).ending(), None);
+        assert_eq!(
+            view("primary", "failed", ("cause", json!("superseded"))).ending(),
+            Some(Cause::Superseded)
+        );
+        assert_eq!(
+            view("primary", "failed", ("cause", json!("of tomorrow"))).ending(),
+            Some(Cause::Failed)
+        );
+        assert_eq!(
+            view("primary", "connecting", ("cause", Value::Null)).ending(),
+            None
+        );
         assert!(view("secondary", "disk", ("cause", json!("primary_refused"))).follow_refused());
         assert!(!view("secondary", "waiting", ("cause", Value::Null)).follow_refused());
     }
@@ -669,7 +818,10 @@ mod tests {
     /// It lives while the daemon is upgraded.
     #[test]
     fn an_engine_of_a_former_version_has_failed_and_nothing_worse() {
-        assert_eq!(view("primary", "failed", ("other", Value::Null)).ending(), Some(Cause::Failed));
+        assert_eq!(
+            view("primary", "failed", ("other", Value::Null)).ending(),
+            Some(Cause::Failed)
+        );
         assert!(view("secondary", "local_newer", ("other", Value::Null)).follow_refused());
         assert!(!view("secondary", "primary_lost", ("other", Value::Null)).follow_refused());
     }

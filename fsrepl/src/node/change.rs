@@ -39,7 +39,11 @@ impl Change {
     /// Whether it was meant for the data as it is.
     pub fn fits(&self, identity: &Identity) -> bool {
         match self {
-            Change::Right { generation, session, .. } => identity.current == *generation && identity.session == *session,
+            Change::Right {
+                generation,
+                session,
+                ..
+            } => identity.current == *generation && identity.session == *session,
             Change::YieldTo { from, .. } => identity.current == *from,
             _ => true,
         }
@@ -75,7 +79,11 @@ mod tests {
     fn a_right_of_another_session_does_not_fit() {
         let mut identity = Identity::create("n");
         identity.session = 7;
-        let right = |generation, session| Change::Right { right: Right::Quorum, generation, session };
+        let right = |generation, session| Change::Right {
+            right: Right::Quorum,
+            generation,
+            session,
+        };
         assert!(right(identity.current, 7).fits(&identity));
         assert!(!right(identity.current, 6).fits(&identity));
         assert!(!right(Uuid::new_v4(), 7).fits(&identity));
@@ -86,7 +94,10 @@ mod tests {
     fn who_has_moved_on_does_not_give_way_by_what_was_decided_before() {
         let mut identity = Identity::create("n");
         let next = Uuid::new_v4();
-        let yields = Change::YieldTo { next, from: identity.current };
+        let yields = Change::YieldTo {
+            next,
+            from: identity.current,
+        };
         assert!(yields.fits(&identity));
         identity.current = next;
         assert!(!yields.fits(&identity));
@@ -98,8 +109,18 @@ mod tests {
         Change::Intend(first).apply(&mut identity);
         Change::Intend(second).apply(&mut identity);
         assert_eq!(identity.intent, Some(first));
-        Change::YieldTo { next: second, from: identity.current }.apply(&mut identity);
-        assert_eq!((identity.intent, identity.tried.clone(), identity.yielded_to), (None, vec![first], Some(second)));
-        assert_eq!((identity.data, identity.right), (Data::Outdated, Right::Peer));
+        Change::YieldTo {
+            next: second,
+            from: identity.current,
+        }
+        .apply(&mut identity);
+        assert_eq!(
+            (identity.intent, identity.tried.clone(), identity.yielded_to),
+            (None, vec![first], Some(second))
+        );
+        assert_eq!(
+            (identity.data, identity.right),
+            (Data::Outdated, Right::Peer)
+        );
     }
 }

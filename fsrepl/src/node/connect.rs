@@ -42,7 +42,11 @@ pub enum Fault {
 }
 
 fn refusal(code: &str, reason: impl Into<String>, cure: &str) -> Fault {
-    Fault::Refused(Refusal { reason: reason.into(), code: code.into(), cure: cure.into() })
+    Fault::Refused(Refusal {
+        reason: reason.into(),
+        code: code.into(),
+        cure: cure.into(),
+    })
 }
 
 impl From<HandshakeError> for Fault {
@@ -50,11 +54,27 @@ impl From<HandshakeError> for Fault {
         let words = error.to_string();
         match error {
             HandshakeError::Refused(text) => Fault::Refused(Refusal::from_text(&text)),
-            HandshakeError::Version { .. } => refusal("version", words, "run the same version of understudy on both nodes"),
-            HandshakeError::PeerInsecure => refusal("keys", words, "give both nodes the same --key FILE, or both --insecure"),
-            HandshakeError::PeerKeyed => refusal("keys", words, "give both nodes the same --key FILE, or both --insecure"),
-            HandshakeError::DifferentKeys { .. } => refusal("keys", words, "copy the key file of one node to the other"),
-            HandshakeError::Stranger => refusal("stranger", words, "check address and port of the receiver"),
+            HandshakeError::Version { .. } => refusal(
+                "version",
+                words,
+                "run the same version of understudy on both nodes",
+            ),
+            HandshakeError::PeerInsecure => refusal(
+                "keys",
+                words,
+                "give both nodes the same --key FILE, or both --insecure",
+            ),
+            HandshakeError::PeerKeyed => refusal(
+                "keys",
+                words,
+                "give both nodes the same --key FILE, or both --insecure",
+            ),
+            HandshakeError::DifferentKeys { .. } => {
+                refusal("keys", words, "copy the key file of one node to the other")
+            }
+            HandshakeError::Stranger => {
+                refusal("stranger", words, "check address and port of the receiver")
+            }
             _ => Fault::Unreachable(words),
         }
     }
@@ -89,7 +109,13 @@ pub fn connect(
         timeout_ms: options.peer_timeout.as_millis() as u64,
     };
     let (stream, established) = open(options, Channel::Ordered, &hello)?;
-    let senseless = |why| refusal("protocol", format!("what it says of itself makes no sense: {why}"), "see the secondary's log");
+    let senseless = |why| {
+        refusal(
+            "protocol",
+            format!("what it says of itself makes no sense: {why}"),
+            "see the secondary's log",
+        )
+    };
     let welcome = op::decode(&established.peer_hello).map_err(senseless)?;
     // Before anything else can go wrong: a number that is on one disk only is taken for a disk that was put back.
     note(&welcome).map_err(Fault::Own)?;
@@ -98,25 +124,58 @@ pub fn connect(
     let ordered = take_over(stream, established, Use::OrderedPrimary)?;
     let (stream, established) = open(options, Channel::Bulk, &Hello::Bulk { session })?;
     let (link, sealer, reader) = take_over(stream, established, Use::Bulk)?;
-    Ok(Connected { ordered, bulk: Bulk { link, sealer, reader, primary: None }, welcome, version })
+    Ok(Connected {
+        ordered,
+        bulk: Bulk {
+            link,
+            sealer,
+            reader,
+            primary: None,
+        },
+        welcome,
+        version,
+    })
 }
 
 /// By the cluster's way, or straight to the address that was named.
 fn dial(options: &MountOptions) -> Result<TcpStream, Fault> {
     if let Some(clustered) = &options.clustered {
-        let unreachable = |why| Fault::Unreachable(format!("{} cannot be reached: {why}", clustered.dial.peer()));
+        let unreachable = |why| {
+            Fault::Unreachable(format!(
+                "{} cannot be reached: {why}",
+                clustered.dial.peer()
+            ))
+        };
         return clustered.dial.dial().map_err(unreachable);
     }
-    let to = options.to.ok_or_else(|| refusal("usage", "no secondary is named", "name it with --to IP:PORT"))?;
-    TcpStream::connect_timeout(&to, CONNECT_TIMEOUT).map_err(|why| Fault::Unreachable(format!("{to} cannot be reached: {why}")))
+    let to = options.to.ok_or_else(|| {
+        refusal(
+            "usage",
+            "no secondary is named",
+            "name it with --to IP:PORT",
+        )
+    })?;
+    TcpStream::connect_timeout(&to, CONNECT_TIMEOUT)
+        .map_err(|why| Fault::Unreachable(format!("{to} cannot be reached: {why}")))
 }
 
-fn open(options: &MountOptions, channel: Channel, hello: &Hello) -> Result<(TcpStream, Established), Fault> {
-    let unreachable = |why: std::io::Error| Fault::Unreachable(format!("the secondary cannot be reached: {why}"));
+fn open(
+    options: &MountOptions,
+    channel: Channel,
+    hello: &Hello,
+) -> Result<(TcpStream, Established), Fault> {
+    let unreachable =
+        |why: std::io::Error| Fault::Unreachable(format!("the secondary cannot be reached: {why}"));
     let stream = dial(options)?;
     stream.set_nodelay(true).map_err(unreachable)?;
     let deadline = Instant::now() + faults::handshake_timeout();
-    let established = wire::connect(&stream, &options.auth, channel, &op::encode(hello), deadline)?;
+    let established = wire::connect(
+        &stream,
+        &options.auth,
+        channel,
+        &op::encode(hello),
+        deadline,
+    )?;
     Ok((stream, established))
 }
 
@@ -148,7 +207,9 @@ impl Bulk {
     }
 
     fn alive(&self) -> bool {
-        self.primary.as_ref().is_none_or(|(primary, epoch)| primary.attached() == Some(*epoch))
+        self.primary
+            .as_ref()
+            .is_none_or(|(primary, epoch)| primary.attached() == Some(*epoch))
     }
 
     /// The session that it belongs to.
@@ -163,10 +224,17 @@ impl Bulk {
         let (mut keys, mut number) = (Vec::new(), 0);
         loop {
             number += 1;
-            let query = Query { number, question: Question::Marks(keys.len() as u64) };
+            let query = Query {
+                number,
+                question: Question::Marks(keys.len() as u64),
+            };
             self.send(&query, 0)?;
             match self.receive()?.said {
-                Said::Marks { keys: part, birth_floor, more } => {
+                Said::Marks {
+                    keys: part,
+                    birth_floor,
+                    more,
+                } => {
                     let more = more && !part.is_empty() && keys.len() < JOURNAL_SLOTS_MAX;
                     keys.extend(part);
                     if !more {
@@ -189,7 +257,9 @@ impl BulkChannel for Bulk {
     fn send(&mut self, query: &Query, after: Seq) -> Result<(), String> {
         let mut frame = Vec::new();
         let header = &mut Header::new(kind::QUERY).order(0, after);
-        self.sealer.seal(header, &op::encode(query), &[], &mut frame).map_err(|why| why.to_string())?;
+        self.sealer
+            .seal(header, &op::encode(query), &[], &mut frame)
+            .map_err(|why| why.to_string())?;
         self.link.send_all(&frame).map_err(|why| why.to_string())
     }
 
@@ -198,11 +268,18 @@ impl BulkChannel for Bulk {
         loop {
             if let Some(frame) = self.reader.next().map_err(words)? {
                 if frame.header.kind != kind::ANSWER {
-                    return Err(format!("a frame of kind {} instead of an answer", frame.header.kind));
+                    return Err(format!(
+                        "a frame of kind {} instead of an answer",
+                        frame.header.kind
+                    ));
                 }
                 return op::decode(frame.body);
             }
-            while !self.link.readable(Duration::from_millis(100)).map_err(|why| why.to_string())? {
+            while !self
+                .link
+                .readable(Duration::from_millis(100))
+                .map_err(|why| why.to_string())?
+            {
                 if !self.alive() {
                     return Err("the session ended".into());
                 }

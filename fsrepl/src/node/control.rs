@@ -39,12 +39,19 @@ impl Files {
     fn of(run: &Path, name: &str) -> Files {
         let stem = stem(name);
         let file = |ending: &str| run.join(format!("{stem}.{ending}"));
-        Files { socket: file("sock"), lock: file("lock"), name: file("name") }
+        Files {
+            socket: file("sock"),
+            lock: file("lock"),
+            name: file("name"),
+        }
     }
 
     /// The name cannot be read from those of the files.
     fn is_cut(&self) -> bool {
-        self.socket.file_stem().and_then(|stem| stem.to_str()).is_none_or(|stem| name(stem).is_none())
+        self.socket
+            .file_stem()
+            .and_then(|stem| stem.to_str())
+            .is_none_or(|stem| name(stem).is_none())
     }
 }
 
@@ -75,19 +82,42 @@ impl Control {
     ) -> Result<Control, Failure> {
         let handler = Box::new(move |request| handler(parse(request)?));
         let failed = |error: io::Error| {
-            let what = format!("cannot open the control socket of `{name}` in {}", run.display());
-            Failure::new(FailureKind::Failed, what, error.to_string(), "make it writable, or name another with --run")
+            let what = format!(
+                "cannot open the control socket of `{name}` in {}",
+                run.display()
+            );
+            Failure::new(
+                FailureKind::Failed,
+                what,
+                error.to_string(),
+                "make it writable, or name another with --run",
+            )
         };
         fs::create_dir_all(run).map_err(failed)?;
         let files = Files::of(run, name);
         let lock = take_lock(&files.lock).map_err(failed)?.ok_or_else(|| {
             let why = "an engine of that name runs on this node";
-            Failure::new(FailureKind::Refused, format!("cannot start `{name}`"), why, "stop it, or give this one another --name")
+            Failure::new(
+                FailureKind::Refused,
+                format!("cannot start `{name}`"),
+                why,
+                "stop it, or give this one another --name",
+            )
         })?;
         let listener = listen(run, &files, name).map_err(failed)?;
-        let shared = Arc::new(ControlShared { handler, ending: AtomicBool::new(false), clients: Mutex::new(HashMap::new()) });
+        let shared = Arc::new(ControlShared {
+            handler,
+            ending: AtomicBool::new(false),
+            clients: Mutex::new(HashMap::new()),
+        });
         let accepting = spawn_acceptor(&listener, Arc::clone(&shared)).map_err(failed)?;
-        Ok(Control { shared, listener, accepting: Some(accepting), files, lock })
+        Ok(Control {
+            shared,
+            listener,
+            accepting: Some(accepting),
+            files,
+            lock,
+        })
     }
 }
 
@@ -113,7 +143,12 @@ impl Drop for Control {
 
 /// The lock of a living engine; `None` when another has it.
 fn take_lock(path: &Path) -> io::Result<Option<File>> {
-    let file = File::options().create(true).truncate(false).write(true).mode(0o600).open(path)?;
+    let file = File::options()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .mode(0o600)
+        .open(path)?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(Some(file)),
         Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
@@ -124,7 +159,9 @@ fn take_lock(path: &Path) -> io::Result<Option<File>> {
 /// A path to `socket` short enough for the kernel, through the descriptor of its directory.
 pub(super) fn short(directory: &File, socket: &Path) -> PathBuf {
     let name = socket.file_name().unwrap_or_default();
-    Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(name)
+    Path::new("/proc/self/fd")
+        .join(directory.as_raw_fd().to_string())
+        .join(name)
 }
 
 fn listen(run: &Path, files: &Files, name: &str) -> io::Result<UnixListener> {
@@ -144,26 +181,35 @@ fn listen(run: &Path, files: &Files, name: &str) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-fn spawn_acceptor(listener: &UnixListener, shared: Arc<ControlShared>) -> io::Result<JoinHandle<()>> {
+fn spawn_acceptor(
+    listener: &UnixListener,
+    shared: Arc<ControlShared>,
+) -> io::Result<JoinHandle<()>> {
     let listener = listener.try_clone()?;
-    std::thread::Builder::new().name("control".to_owned()).spawn(move || {
-        for id in 0.. {
-            match listener.accept() {
-                _ if shared.ending.load(Ordering::Acquire) => return,
-                Ok((client, _)) => admit(&shared, id, client),
-                // Out of descriptors or memory: the next client may fare better, later.
-                Err(error) => {
-                    tracing::warn!(%error, "a control client could not be accepted");
-                    std::thread::sleep(Duration::from_millis(100));
+    std::thread::Builder::new()
+        .name("control".to_owned())
+        .spawn(move || {
+            for id in 0.. {
+                match listener.accept() {
+                    _ if shared.ending.load(Ordering::Acquire) => return,
+                    Ok((client, _)) => admit(&shared, id, client),
+                    // Out of descriptors or memory: the next client may fare better, later.
+                    Err(error) => {
+                        tracing::warn!(%error, "a control client could not be accepted");
+                        std::thread::sleep(Duration::from_millis(100));
+                    }
                 }
             }
-        }
-    })
+        })
 }
 
 fn admit(shared: &Arc<ControlShared>, id: u64, client: UnixStream) {
-    let timeouts = client.set_read_timeout(Some(CONTROL_IDLE)).and_then(|()| client.set_write_timeout(Some(CONTROL_IDLE)));
-    let (Ok(()), Ok(handle)) = (timeouts, client.try_clone()) else { return };
+    let timeouts = client
+        .set_read_timeout(Some(CONTROL_IDLE))
+        .and_then(|()| client.set_write_timeout(Some(CONTROL_IDLE)));
+    let (Ok(()), Ok(handle)) = (timeouts, client.try_clone()) else {
+        return;
+    };
     {
         let mut clients = shared.clients.lock();
         if clients.len() >= CONTROL_CLIENTS {
@@ -175,11 +221,16 @@ fn admit(shared: &Arc<ControlShared>, id: u64, client: UnixStream) {
         clients.insert(id, handle);
     }
     let serving = Arc::clone(shared);
-    let spawned = std::thread::Builder::new().name("control-client".to_owned()).spawn(move || {
-        let _leave = Leave { shared: &serving, id };
-        // A client that went away or broke the form is just let go.
-        let _ = serve(&serving, &client);
-    });
+    let spawned = std::thread::Builder::new()
+        .name("control-client".to_owned())
+        .spawn(move || {
+            let _leave = Leave {
+                shared: &serving,
+                id,
+            };
+            // A client that went away or broke the form is just let go.
+            let _ = serve(&serving, &client);
+        });
     if spawned.is_err() {
         shared.clients.lock().remove(&id);
     }
@@ -207,13 +258,21 @@ fn serve(shared: &ControlShared, client: &UnixStream) -> io::Result<()> {
 }
 
 fn nonsense(why: impl ToString) -> Failure {
-    Failure::new(FailureKind::Usage, "cannot answer a control request", why.to_string(), "use the command line of the same version")
+    Failure::new(
+        FailureKind::Usage,
+        "cannot answer a control request",
+        why.to_string(),
+        "use the command line of the same version",
+    )
 }
 
 fn answer(shared: &ControlShared, line: &[u8]) -> Result<Value, Failure> {
     let request: Value = serde_json::from_slice(line).map_err(nonsense)?;
     if request["schema"] != SCHEMA {
-        return Err(nonsense(format!("its schema is {}, not {SCHEMA}", request["schema"])));
+        return Err(nonsense(format!(
+            "its schema is {}, not {SCHEMA}",
+            request["schema"]
+        )));
     }
     (shared.handler)(request)
 }
@@ -251,11 +310,17 @@ fn send(mut client: &UnixStream, value: &Value) -> io::Result<()> {
 /// One line of at most [`CONTROL_LINE`] bytes; `None` at the end.
 fn read_line(reader: &mut impl BufRead) -> io::Result<Option<Vec<u8>>> {
     let mut line = Vec::new();
-    reader.by_ref().take(CONTROL_LINE as u64).read_until(b'\n', &mut line)?;
+    reader
+        .by_ref()
+        .take(CONTROL_LINE as u64)
+        .read_until(b'\n', &mut line)?;
     match line.last() {
         None => Ok(None),
         Some(b'\n') => Ok(Some(line)),
-        Some(_) => Err(io::Error::new(io::ErrorKind::InvalidData, "a line too long or cut off")),
+        Some(_) => Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "a line too long or cut off",
+        )),
     }
 }
 
@@ -263,14 +328,25 @@ fn read_line(reader: &mut impl BufRead) -> io::Result<Option<Vec<u8>>> {
 ///
 /// # Errors
 /// Nobody listens, or answers in time or understandably; else the failure that was answered, with its kind.
-pub fn call<A: DeserializeOwned>(run: &Path, name: &str, request: &impl Serialize, timeout: Duration) -> Result<A, Failure> {
-    let asked = ask(run, name, request, Instant::now() + timeout).map_err(|error| call_failure(run, name, timeout, &error))?;
+pub fn call<A: DeserializeOwned>(
+    run: &Path,
+    name: &str,
+    request: &impl Serialize,
+    timeout: Duration,
+) -> Result<A, Failure> {
+    let asked = ask(run, name, request, Instant::now() + timeout)
+        .map_err(|error| call_failure(run, name, timeout, &error))?;
     if asked["ok"] == true {
         return understand(name, asked["result"].clone());
     }
     let error = &asked["error"];
     let text = |key: &str| error[key].as_str().unwrap_or_default().to_owned();
-    Err(Failure::new(kind(&error["exit"]), text("what"), text("why"), text("cure")))
+    Err(Failure::new(
+        kind(&error["exit"]),
+        text("what"),
+        text("why"),
+        text("cure"),
+    ))
 }
 
 /// What `name` has answered.
@@ -279,8 +355,14 @@ pub fn call<A: DeserializeOwned>(run: &Path, name: &str, request: &impl Serializ
 /// It has another shape than `A`, as from another version.
 pub fn understand<A: DeserializeOwned>(name: &str, answer: Value) -> Result<A, Failure> {
     serde_json::from_value(answer).map_err(|why| {
-        let cure = "it runs another version: use its command line, or start it anew when that suits";
-        Failure::new(FailureKind::Failed, format!("cannot understand what `{name}` answers"), why.to_string(), cure)
+        let cure =
+            "it runs another version: use its command line, or start it anew when that suits";
+        Failure::new(
+            FailureKind::Failed,
+            format!("cannot understand what `{name}` answers"),
+            why.to_string(),
+            cure,
+        )
     })
 }
 
@@ -294,7 +376,10 @@ fn ask(run: &Path, name: &str, request: &impl Serialize, until: Instant) -> io::
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => return Err(error),
         _ => {}
     }
-    let mut reader = BufReader::new(Deadline { client: &client, until });
+    let mut reader = BufReader::new(Deadline {
+        client: &client,
+        until,
+    });
     let line = read_line(&mut reader)?.ok_or(io::ErrorKind::UnexpectedEof)?;
     Ok(serde_json::from_slice(&line)?)
 }
@@ -314,12 +399,18 @@ impl Read for Deadline<'_> {
 
 fn remaining(until: Instant) -> io::Result<Duration> {
     let left = until.saturating_duration_since(Instant::now());
-    if left.is_zero() { Err(io::ErrorKind::TimedOut.into()) } else { Ok(left) }
+    if left.is_zero() {
+        Err(io::ErrorKind::TimedOut.into())
+    } else {
+        Ok(left)
+    }
 }
 
 /// Connects without waiting: with a full queue the kernel says so at once.
 fn connect(run: &Path, files: &Files) -> io::Result<UnixStream> {
-    use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
+    use rustix::net::{
+        AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with,
+    };
     let directory = File::open(run)?;
     let address = SocketAddrUnix::new(short(&directory, &files.socket))?;
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
@@ -333,22 +424,46 @@ fn connect(run: &Path, files: &Files) -> io::Result<UnixStream> {
 fn kind(exit: &Value) -> FailureKind {
     use FailureKind::{Differs, Failed, Refused, TimedOut, Unreachable, Usage};
     let kinds = [Failed, Usage, Refused, TimedOut, Differs, Unreachable];
-    kinds.into_iter().find(|kind| *exit == kind.exit_code()).unwrap_or(Failed)
+    kinds
+        .into_iter()
+        .find(|kind| *exit == kind.exit_code())
+        .unwrap_or(Failed)
 }
 
 fn call_failure(run: &Path, name: &str, timeout: Duration, error: &io::Error) -> Failure {
-    use io::ErrorKind::{ConnectionRefused, ConnectionReset, NotFound, PermissionDenied, TimedOut, UnexpectedEof, WouldBlock};
+    use io::ErrorKind::{
+        ConnectionRefused, ConnectionReset, NotFound, PermissionDenied, TimedOut, UnexpectedEof,
+        WouldBlock,
+    };
     let what = format!("cannot reach the engine `{name}`");
-    let start = format!("start `understudy mount` or `understudy receive` with that name, or name its --run (now {})", run.display());
+    let start = format!(
+        "start `understudy mount` or `understudy receive` with that name, or name its --run (now {})",
+        run.display()
+    );
     let failure = match error.kind() {
-        NotFound | ConnectionRefused => Failure::new(FailureKind::Unreachable, what, "none runs here", start),
-        PermissionDenied => Failure::new(FailureKind::Refused, what, "this user may not ask it", "do it as root: `sudo understudy ...`"),
-        UnexpectedEof | ConnectionReset | io::ErrorKind::BrokenPipe => {
-            Failure::new(FailureKind::Unreachable, what, "it ended while it was asked", start)
+        NotFound | ConnectionRefused => {
+            Failure::new(FailureKind::Unreachable, what, "none runs here", start)
         }
+        PermissionDenied => Failure::new(
+            FailureKind::Refused,
+            what,
+            "this user may not ask it",
+            "do it as root: `sudo understudy ...`",
+        ),
+        UnexpectedEof | ConnectionReset | io::ErrorKind::BrokenPipe => Failure::new(
+            FailureKind::Unreachable,
+            what,
+            "it ended while it was asked",
+            start,
+        ),
         TimedOut | WouldBlock => {
             let why = format!("no answer within {} s", timeout.as_secs_f64());
-            Failure::new(FailureKind::TimedOut, what, why, "try again, or look whether the process is stopped")
+            Failure::new(
+                FailureKind::TimedOut,
+                what,
+                why,
+                "try again, or look whether the process is stopped",
+            )
         }
         _ => Failure::new(FailureKind::Unreachable, what, error.to_string(), start),
     };
@@ -357,8 +472,13 @@ fn call_failure(run: &Path, name: &str, timeout: Duration, error: &io::Error) ->
 
 /// Names of the engines that live, sorted.
 pub fn list(run: &Path) -> Vec<String> {
-    let Ok(entries) = fs::read_dir(run) else { return Vec::new() };
-    let sockets = entries.flatten().map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|end| end == "sock"));
+    let Ok(entries) = fs::read_dir(run) else {
+        return Vec::new();
+    };
+    let sockets = entries
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(|path| path.extension().is_some_and(|end| end == "sock"));
     let mut names: Vec<String> = sockets.filter_map(|socket| living(run, &socket)).collect();
     names.sort();
     names
@@ -416,14 +536,19 @@ pub fn name(stem: &str) -> Option<String> {
 fn encode(name: &str) -> String {
     let mut encoded = String::with_capacity(name.len());
     for (at, byte) in name.bytes().enumerate() {
-        let plain = byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_') || (byte == b'.' && at > 0);
+        let plain =
+            byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_') || (byte == b'.' && at > 0);
         if plain {
             encoded.push(char::from(byte));
         } else {
             encoded.push_str(&format!("%{byte:02X}"));
         }
     }
-    if encoded.is_empty() { "%".to_owned() } else { encoded }
+    if encoded.is_empty() {
+        "%".to_owned()
+    } else {
+        encoded
+    }
 }
 
 #[cfg(test)]
@@ -449,13 +574,22 @@ mod tests {
     fn asks_and_answers_and_carries_failures() {
         let temp = tempfile::tempdir().unwrap();
         let control = Control::start(temp.path(), "/a b", echo).unwrap();
-        assert_eq!(call(temp.path(), "/a b", "status", LONG).unwrap(), json!({ "schema": 1, "verb": "status", "args": {} }));
+        assert_eq!(
+            call(temp.path(), "/a b", "status", LONG).unwrap(),
+            json!({ "schema": 1, "verb": "status", "args": {} })
+        );
         let failure = call(temp.path(), "/a b", "refuse", LONG).unwrap_err();
-        assert_eq!((failure.kind, failure.to_string().as_str()), (FailureKind::Refused, "a: b; c"));
+        assert_eq!(
+            (failure.kind, failure.to_string().as_str()),
+            (FailureKind::Refused, "a: b; c")
+        );
         assert_eq!(list(temp.path()), ["/a b"]);
         drop(control);
         assert!(list(temp.path()).is_empty());
-        assert_eq!(call(temp.path(), "/a b", "s", LONG).unwrap_err().kind, FailureKind::Unreachable);
+        assert_eq!(
+            call(temp.path(), "/a b", "s", LONG).unwrap_err().kind,
+            FailureKind::Unreachable
+        );
     }
 
     #[test]
@@ -515,9 +649,14 @@ mod tests {
             send(client, &json!({ "schema": 1, "verb": "s" })).unwrap();
             read_line(&mut BufReader::new(client)).unwrap().unwrap()
         };
-        let mut clients: Vec<UnixStream> = (0..CONTROL_CLIENTS).map(|_| connect(temp.path(), &files).unwrap()).collect();
+        let mut clients: Vec<UnixStream> = (0..CONTROL_CLIENTS)
+            .map(|_| connect(temp.path(), &files).unwrap())
+            .collect();
         clients.iter().for_each(|client| drop(ask(client)));
-        assert_eq!(call(temp.path(), "n", "s", LONG).unwrap_err().kind, FailureKind::Refused);
+        assert_eq!(
+            call(temp.path(), "n", "s", LONG).unwrap_err().kind,
+            FailureKind::Refused
+        );
 
         let mut greedy = clients.pop().unwrap();
         greedy.set_read_timeout(Some(LONG)).unwrap();
@@ -532,7 +671,12 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let _control = Control::start(temp.path(), "n", echo).unwrap();
         let mut client = connect(temp.path(), &Files::of(temp.path(), "n")).unwrap();
-        for line in ["nonsense\n", "{}\n", "{\"schema\":2,\"verb\":\"s\"}\n", "{\"schema\":1}\n"] {
+        for line in [
+            "nonsense\n",
+            "{}\n",
+            "{\"schema\":2,\"verb\":\"s\"}\n",
+            "{\"schema\":1}\n",
+        ] {
             client.write_all(line.as_bytes()).unwrap();
             let answer = read_line(&mut BufReader::new(&client)).unwrap().unwrap();
             let answer: Value = serde_json::from_slice(&answer).unwrap();

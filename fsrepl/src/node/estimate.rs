@@ -43,7 +43,10 @@ struct MarkedParts {
 
 /// Counts what `dirty` names.
 pub fn estimate(objects: &Objects, dirty: &DirtySet) -> Estimate {
-    let mut estimate = Estimate { marks: dirty.len() as u64, ..Estimate::default() };
+    let mut estimate = Estimate {
+        marks: dirty.len() as u64,
+        ..Estimate::default()
+    };
     if dirty.is_everything() {
         estimate.everything = true;
         return estimate;
@@ -56,10 +59,18 @@ pub fn estimate(objects: &Objects, dirty: &DirtySet) -> Estimate {
             spans.insert((first, last, key.aspect()));
             continue;
         }
-        note(touched.entry(first.0).or_default(), key.aspect(), key.level() == Level::Extent, key.bytes().1);
+        note(
+            touched.entry(first.0).or_default(),
+            key.aspect(),
+            key.level() == Level::Extent,
+            key.bytes().1,
+        );
     }
     let young = (ObjectId(dirty.birth_floor.0 + 1), ObjectId(u64::MAX));
-    spans.extend([(young.0, young.1, Aspect::Content), (young.0, young.1, Aspect::Entries)]);
+    spans.extend([
+        (young.0, young.1, Aspect::Content),
+        (young.0, young.1, Aspect::Entries),
+    ]);
     for (first, last, aspect) in spans {
         for (id, _) in objects.table.known_in(first, last) {
             note(touched.entry(id.0).or_default(), aspect, false, 0);
@@ -83,15 +94,25 @@ fn note(touched: &mut MarkedParts, aspect: Aspect, extent: bool, bytes: u64) {
 
 /// What is gone needs nothing: its name went with a directory that is counted.
 fn add(estimate: &mut Estimate, objects: &Objects, id: ObjectId, touched: &MarkedParts) {
-    let Some(kind) = objects.table.look(id, |entry| entry.kind) else { return };
+    let Some(kind) = objects.table.look(id, |entry| entry.kind) else {
+        return;
+    };
     if kind == Kind::Directory {
         estimate.directories += u64::from(touched.entries);
         estimate.attributes += u64::from(!touched.entries && touched.attributes);
     } else if touched.whole || touched.extents > 0 {
         let Ok(stat) = objects.stat(id) else { return };
-        let size = if kind == Kind::File { stat.st_size as u64 } else { 0 };
+        let size = if kind == Kind::File {
+            stat.st_size as u64
+        } else {
+            0
+        };
         estimate.files += 1;
-        estimate.bytes_at_most += if touched.whole { size } else { size.min(touched.extents) };
+        estimate.bytes_at_most += if touched.whole {
+            size
+        } else {
+            size.min(touched.extents)
+        };
     } else if touched.attributes {
         estimate.attributes += 1;
     }
@@ -106,13 +127,30 @@ mod tests {
     #[test]
     fn counts_what_is_marked_and_what_was_born_since() {
         let temp = tempfile::tempdir().unwrap();
-        let root = rustix::fs::open(temp.path(), OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
+        let root = rustix::fs::open(
+            temp.path(),
+            OFlags::RDONLY | OFlags::DIRECTORY,
+            Mode::empty(),
+        )
+        .unwrap();
         let objects = Objects::new(root).unwrap();
         let mut ids = Vec::new();
-        for (name, size) in [(c"part", 10 << 20), (c"whole", 5000), (c"modes", 1), (c"young", 77)] {
-            std::fs::File::create(temp.path().join(name.to_str().unwrap())).unwrap().set_len(size).unwrap();
+        for (name, size) in [
+            (c"part", 10 << 20),
+            (c"whole", 5000),
+            (c"modes", 1),
+            (c"young", 77),
+        ] {
+            std::fs::File::create(temp.path().join(name.to_str().unwrap()))
+                .unwrap()
+                .set_len(size)
+                .unwrap();
             let stat = statat(objects.root(), name, AtFlags::empty()).unwrap();
-            ids.push(objects.identify(objects.root(), ObjectId::ROOT, name, &stat).unwrap());
+            ids.push(
+                objects
+                    .identify(objects.root(), ObjectId::ROOT, name, &stat)
+                    .unwrap(),
+            );
         }
         let keys = [
             MarkKey::extent(ids[0], 0),
@@ -122,8 +160,14 @@ mod tests {
             MarkKey::object(Aspect::Content, ObjectId(ids[0].0 + 1_000_000)),
         ];
         let found = estimate(&objects, &DirtySet::new(keys, ids[2]));
-        let wanted =
-            Estimate { marks: 5, directories: 1, files: 3, attributes: 1, bytes_at_most: (4 << 20) + 5000 + 77, ..Estimate::default() };
+        let wanted = Estimate {
+            marks: 5,
+            directories: 1,
+            files: 3,
+            attributes: 1,
+            bytes_at_most: (4 << 20) + 5000 + 77,
+            ..Estimate::default()
+        };
         assert_eq!(found, wanted);
         assert!(estimate(&objects, &DirtySet::everything()).everything);
     }

@@ -98,9 +98,16 @@ impl Follower {
         registry: Registry,
         report: Reporter,
     ) -> Arc<Follower> {
-        let data = identity.as_ref().map_or(Data::Inconsistent, |identity| identity.data);
-        let line =
-            StateLine { state: State::Wait, data, reason: "waiting for the primary".into(), reason_code: "waiting".into(), cause: None };
+        let data = identity
+            .as_ref()
+            .map_or(Data::Inconsistent, |identity| identity.data);
+        let line = StateLine {
+            state: State::Wait,
+            data,
+            reason: "waiting for the primary".into(),
+            reason_code: "waiting".into(),
+            cause: None,
+        };
         Arc::new(Follower {
             options,
             dir,
@@ -134,7 +141,9 @@ impl Follower {
         let until = Instant::now() + SEAL_PATIENCE;
         loop {
             let current = self.current.lock();
-            let Some(present) = current.as_ref() else { break };
+            let Some(present) = current.as_ref() else {
+                break;
+            };
             if let Some(session) = &present.live {
                 session.hang_up_because("another history begins".into(), "sealed");
             }
@@ -150,7 +159,9 @@ impl Follower {
 
     /// Whoever leads here next knows every object by the id that it had: file servers' clients hold handles of them.
     pub fn keep_ids(&self) {
-        let Some(objects) = self.objects.lock().clone() else { return };
+        let Some(objects) = self.objects.lock().clone() else {
+            return;
+        };
         objects.write_old_times(0);
         if let Err(why) = objects.table.commit(objects.table.floor()) {
             tracing::warn!(%why, "the table of objects could not be written: what is younger than the last checkpoint gets new inode numbers");
@@ -164,12 +175,22 @@ impl Follower {
         }
         self.store_checked(change)?;
         let data = self.data();
-        self.status.update(|line| StateLine { data, ..line.clone() });
-        self.identity.lock().clone().ok_or_else(|| "no identity yet".into())
+        self.status.update(|line| StateLine {
+            data,
+            ..line.clone()
+        });
+        self.identity
+            .lock()
+            .clone()
+            .ok_or_else(|| "no identity yet".into())
     }
 
     fn store_checked(&self, change: &Change) -> Result<(), String> {
-        let fits = self.identity.lock().as_ref().is_some_and(|identity| change.fits(identity));
+        let fits = self
+            .identity
+            .lock()
+            .as_ref()
+            .is_some_and(|identity| change.fits(identity));
         if !fits {
             return Err("it was meant for another session or generation".into());
         }
@@ -188,12 +209,18 @@ impl Follower {
 
     /// A primary is connected.
     pub fn has_session(&self) -> bool {
-        self.current.lock().as_ref().is_some_and(|current| current.live.as_ref().is_some_and(|live| !live.is_over()))
+        self.current
+            .lock()
+            .as_ref()
+            .is_some_and(|current| current.live.as_ref().is_some_and(|live| !live.is_over()))
     }
 
     /// Address of the primary, if one is connected.
     pub fn peer(&self) -> Option<String> {
-        self.current.lock().as_ref().map(|current| current.from.to_string())
+        self.current
+            .lock()
+            .as_ref()
+            .map(|current| current.from.to_string())
     }
 
     /// The hidden directory of this replica.
@@ -203,25 +230,40 @@ impl Follower {
 
     /// Generation of the data here.
     pub fn generation(&self) -> Option<Uuid> {
-        self.identity.lock().as_ref().map(|identity| identity.current)
+        self.identity
+            .lock()
+            .as_ref()
+            .map(|identity| identity.current)
     }
 
     /// Highest operation applied, objects known.
     pub fn figures(&self) -> (u64, usize) {
-        let live = self.current.lock().as_ref().and_then(|current| current.live.clone());
-        live.map_or((0, 0), |session| (session.applied(), session.objects().table.len()))
+        let live = self
+            .current
+            .lock()
+            .as_ref()
+            .and_then(|current| current.live.clone());
+        live.map_or((0, 0), |session| {
+            (session.applied(), session.objects().table.len())
+        })
     }
 
     fn data(&self) -> Data {
-        self.identity.lock().as_ref().map_or(Data::Inconsistent, |identity| identity.data)
+        self.identity
+            .lock()
+            .as_ref()
+            .map_or(Data::Inconsistent, |identity| identity.data)
     }
 
     fn store(&self, change: impl FnOnce(&mut Identity)) -> Result<(), String> {
         let mut identity = self.identity.lock();
-        let Some(present) = identity.as_ref() else { return Err("no identity yet".into()) };
+        let Some(present) = identity.as_ref() else {
+            return Err("no identity yet".into());
+        };
         let mut next = present.clone();
         change(&mut next);
-        next.store(&self.root).map_err(|failure| failure.to_string())?;
+        next.store(&self.root)
+            .map_err(|failure| failure.to_string())?;
         *identity = Some(next);
         Ok(())
     }
@@ -229,7 +271,11 @@ impl Follower {
     /// Stops following in order: the primary goes on without this node, which is outdated from then on.
     pub fn end(&self) {
         self.ending.store(true, SeqCst);
-        let live = self.current.lock().as_ref().and_then(|current| current.live.clone());
+        let live = self
+            .current
+            .lock()
+            .as_ref()
+            .and_then(|current| current.live.clone());
         let Some(session) = live else { return };
         session.fail("the secondary was stopped");
         // The primary closes the connection when it has recorded that it goes on alone.
@@ -262,18 +308,36 @@ impl Follower {
         Ok(objects)
     }
 
-    fn serve_ordered(self: &Arc<Follower>, stream: TcpStream, established: Established) -> io::Result<()> {
+    fn serve_ordered(
+        self: &Arc<Follower>,
+        stream: TcpStream,
+        established: Established,
+    ) -> io::Result<()> {
         let link = uring::open(stream, Use::OrderedSecondary)?;
         let objects = self.objects()?;
         let (timeout, exclude, from, loses) = {
             let current = self.current.lock();
-            let Some(current) = current.as_ref() else { return Ok(()) };
+            let Some(current) = current.as_ref() else {
+                return Ok(());
+            };
             self.common_ids(&objects, current)?;
-            (current.timeout, current.exclude.clone(), current.from, current.loses)
+            (
+                current.timeout,
+                current.exclude.clone(),
+                current.from,
+                current.loses,
+            )
         };
         rollback::keep_on(&objects, &self.hidden);
         let write_order = self.options.write_order.clone();
-        let session = Session::new(objects, link.clone(), established.sealer, self.clone(), Some(self.activity_log.clone()), write_order);
+        let session = Session::new(
+            objects,
+            link.clone(),
+            established.sealer,
+            self.clone(),
+            Some(self.activity_log.clone()),
+            write_order,
+        );
         match self.current.lock().as_mut() {
             Some(current) => current.live = Some(session.clone()),
             None => return Ok(()),
@@ -296,7 +360,9 @@ impl Follower {
         let (reason, code) = if self.left.load(SeqCst) {
             ("the primary stopped".to_owned(), "primary_left")
         } else {
-            session.cause().unwrap_or_else(|| (format!("lost the primary: {ended}"), "primary_lost"))
+            session
+                .cause()
+                .unwrap_or_else(|| (format!("lost the primary: {ended}"), "primary_lost"))
         };
         if session.has_failed() && session.was_in_sync() && !self.left.load(SeqCst) {
             self.record_outdated();
@@ -325,23 +391,40 @@ impl Follower {
 
     /// Up to here this node's ids are surely those of its peer.
     fn floor(&self, objects: &Objects) -> ObjectId {
-        self.activity_log.dirty().birth_floor.min(objects.table.floor())
+        self.activity_log
+            .dirty()
+            .birth_floor
+            .min(objects.table.floor())
     }
 
     /// What was changed here while no engine held the directory is marked, and undone by the next session; with `keep` it is kept aside.
     pub fn look_underneath(&self, span: underneath::Span, keep: bool) {
         let mut keys = Vec::new();
-        let looked = self.objects().map_err(|why| why.to_string()).and_then(|objects| {
-            let mark = |id, kind| match kind {
-                Kind::Directory => keys.extend([MarkKey::object(Aspect::Entries, id), MarkKey::object(Aspect::Attrs, id)]),
-                _ => keys.extend([MarkKey::object(Aspect::Content, id), MarkKey::object(Aspect::Attrs, id)]),
-            };
-            underneath::look(&objects, span, &self.ending, mark).map_err(|why| why.to_string())
-        });
+        let looked = self
+            .objects()
+            .map_err(|why| why.to_string())
+            .and_then(|objects| {
+                let mark = |id, kind| match kind {
+                    Kind::Directory => keys.extend([
+                        MarkKey::object(Aspect::Entries, id),
+                        MarkKey::object(Aspect::Attrs, id),
+                    ]),
+                    _ => keys.extend([
+                        MarkKey::object(Aspect::Content, id),
+                        MarkKey::object(Aspect::Attrs, id),
+                    ]),
+                };
+                underneath::look(&objects, span, &self.ending, mark).map_err(|why| why.to_string())
+            });
         let found = match looked {
             Ok(found) if found.changed > 0 => found,
             Ok(_) => return,
-            Err(why) => return tracing::warn!(why, "the look for changes made while nobody held the directory ended early"),
+            Err(why) => {
+                return tracing::warn!(
+                    why,
+                    "the look for changes made while nobody held the directory ended early"
+                );
+            }
         };
         tracing::warn!(changed = found.changed, paths = ?found.paths, "changed while nobody held the directory: undone by the next session");
         if keep && let Err(why) = self.keep_underneath(&keys) {
@@ -354,8 +437,16 @@ impl Follower {
             tracing::error!(%why, "changes made underneath cannot be marked");
         }
         drop(underneath);
-        if let Some(session) = self.current.lock().as_ref().and_then(|current| current.live.clone()) {
-            session.hang_up_because("the directory was changed while nobody held it".into(), "changed_underneath");
+        if let Some(session) = self
+            .current
+            .lock()
+            .as_ref()
+            .and_then(|current| current.live.clone())
+        {
+            session.hang_up_because(
+                "the directory was changed while nobody held it".into(),
+                "changed_underneath",
+            );
         }
     }
 
@@ -368,24 +459,32 @@ impl Follower {
             underneath.clear();
         }
         drop(underneath);
-        let floor = self.objects().map_or(ObjectId(0), |objects| objects.table.floor());
+        let floor = self
+            .objects()
+            .map_or(ObjectId(0), |objects| objects.table.floor());
         let mut keys = dirty.to_wire();
         keys.sort_unstable();
         let rest: Vec<_> = keys.into_iter().skip(from as usize).collect();
         let more = rest.len() > RESYNC_MARKS;
-        Said::Marks { keys: rest.into_iter().take(RESYNC_MARKS).collect(), birth_floor: dirty.birth_floor.min(floor), more }
+        Said::Marks {
+            keys: rest.into_iter().take(RESYNC_MARKS).collect(),
+            birth_floor: dirty.birth_floor.min(floor),
+            more,
+        }
     }
 
     /// Ids below are taken here.
     fn next_id(&self) -> ObjectId {
-        self.objects().map_or(ObjectId(0), |objects| objects.table.birth_floor())
+        self.objects()
+            .map_or(ObjectId(0), |objects| objects.table.birth_floor())
     }
 
     /// Says that a resync runs, if it still does.
     fn tell_resync(&self) {
         let resync = self.resync.lock();
         if let Some(reason) = resync.as_ref() {
-            self.status.set(State::Second, Data::Inconsistent, reason.clone(), "resync");
+            self.status
+                .set(State::Second, Data::Inconsistent, reason.clone(), "resync");
         }
     }
 
@@ -410,22 +509,49 @@ impl Follower {
                     return Err(io::Error::other("a frame that is no question"));
                 }
                 let query: Query = op::decode(frame.body).map_err(io::Error::other)?;
-                let Some(session) = self.reached(frame.header.after.get()) else { return Ok(()) };
+                let Some(session) = self.reached(frame.header.after.get()) else {
+                    return Ok(());
+                };
                 let said = match &query.question {
-                    Question::Digests { block, pieces } => Said::Digests(digest::answer(session.objects(), *block, pieces)),
+                    Question::Digests { block, pieces } => {
+                        Said::Digests(digest::answer(session.objects(), *block, pieces))
+                    }
                     Question::Stats(ids) => Said::Stats(digest::stats(session.objects(), ids)),
                     Question::Marks(from) => self.marks(*from),
                     Question::Made => Said::Made(session.made()),
-                    Question::Details(ids) => Said::Details(verify::details(session.objects(), ids)),
-                    Question::Entries { dir, after } => Said::Entries(verify::entries(session.objects(), *dir, after)),
-                    Question::Blocks { direct, block, pieces } => {
-                        Said::Blocks(digest::answer_from(session.objects(), *direct, *block, pieces))
+                    Question::Details(ids) => {
+                        Said::Details(verify::details(session.objects(), ids))
                     }
-                    Question::Data(id, from) => Said::Data(verify::data(session.objects(), *id, *from)),
+                    Question::Entries { dir, after } => {
+                        Said::Entries(verify::entries(session.objects(), *dir, after))
+                    }
+                    Question::Blocks {
+                        direct,
+                        block,
+                        pieces,
+                    } => Said::Blocks(digest::answer_from(
+                        session.objects(),
+                        *direct,
+                        *block,
+                        pieces,
+                    )),
+                    Question::Data(id, from) => {
+                        Said::Data(verify::data(session.objects(), *id, *from))
+                    }
                 };
-                let answer = Answer { number: query.number, said };
+                let answer = Answer {
+                    number: query.number,
+                    said,
+                };
                 out.clear();
-                sealer.seal(&mut Header::new(kind::ANSWER), &op::encode(&answer), &[], &mut out).map_err(io::Error::other)?;
+                sealer
+                    .seal(
+                        &mut Header::new(kind::ANSWER),
+                        &op::encode(&answer),
+                        &[],
+                        &mut out,
+                    )
+                    .map_err(io::Error::other)?;
                 link.send_all(&out)?;
             }
             match reader.fill() {
@@ -446,7 +572,12 @@ impl Follower {
         }
     }
 
-    pub(super) fn connection(self: &Arc<Follower>, stream: TcpStream, from: SocketAddr, place: PortSlot) {
+    pub(super) fn connection(
+        self: &Arc<Follower>,
+        stream: TcpStream,
+        from: SocketAddr,
+        place: PortSlot,
+    ) {
         let deadline = Instant::now() + crate::faults::handshake_timeout();
         let mut mine = None;
         let answer = |channel: Channel, hello: &[u8]| {
@@ -464,7 +595,9 @@ impl Follower {
         // Strangers are counted, not sessions.
         drop(place);
         let outcome = match accepted {
-            Ok(established) if established.channel == Channel::Ordered => self.serve_ordered(stream, established),
+            Ok(established) if established.channel == Channel::Ordered => {
+                self.serve_ordered(stream, established)
+            }
             Ok(established) => self.serve_bulk(stream, established),
             Err(HandshakeError::Refusing(text)) => {
                 self.refused(from, &Refusal::from_text(&text));
@@ -482,7 +615,9 @@ impl Follower {
         let mut current = self.current.lock();
         let ended = current.take_if(|current| Some(current.session) == mine);
         // Under the lock: the next one must not be taken for ended.
-        ended.as_ref().inspect(|_| self.options.write_order.end_session());
+        ended
+            .as_ref()
+            .inspect(|_| self.options.write_order.end_session());
         drop(current);
         if ended.is_some() {
             // The state was told while the session was still there.
@@ -523,32 +658,43 @@ impl Keeper for Follower {
         *self.unwanted.lock() = None;
         let mut resync = self.resync.lock();
         *resync = None;
-        self.status.set(State::Second, Data::Uptodate, format!("in sync with {}", from.ip()), "in_sync");
+        self.status.set(
+            State::Second,
+            Data::Uptodate,
+            format!("in sync with {}", from.ip()),
+            "in_sync",
+        );
         Ok(())
     }
 
     fn checkpoint(&self, floor: ObjectId, number: u32) -> Result<(), String> {
-        self.activity_log.raise_floor(floor).map_err(|why| why.to_string())?;
+        self.activity_log
+            .raise_floor(floor)
+            .map_err(|why| why.to_string())?;
         self.store(|identity| identity.checkpoint = u64::from(number))
     }
 
     fn left(&self, floor: ObjectId) -> Result<(), String> {
         self.left.store(true, SeqCst);
-        self.activity_log.raise_floor(floor).map_err(|why| why.to_string())?;
+        self.activity_log
+            .raise_floor(floor)
+            .map_err(|why| why.to_string())?;
         self.store(|identity| identity.in_sync_open = false)
     }
 }
 
 /// Writes decided modification times while the session lives.
 fn start_times(session: Arc<Session>) -> io::Result<JoinHandle<()>> {
-    std::thread::Builder::new().name("times".into()).spawn(move || {
-        let mut lazy = Lazy::after(session.applied());
-        let mut pause = LAZY_TIMES;
-        crate::sys::patient(LAZY_TIMES / 10);
-        while !session.wait_over(pause) {
-            pause = lazy.tidy(session.objects(), session.applied());
-        }
-    })
+    std::thread::Builder::new()
+        .name("times".into())
+        .spawn(move || {
+            let mut lazy = Lazy::after(session.applied());
+            let mut pause = LAZY_TIMES;
+            crate::sys::patient(LAZY_TIMES / 10);
+            while !session.wait_over(pause) {
+                pause = lazy.tidy(session.objects(), session.applied());
+            }
+        })
 }
 
 // The state from before a resync, as the operator of a secondary sees it.
@@ -556,7 +702,11 @@ fn start_times(session: Arc<Session>) -> io::Result<JoinHandle<()>> {
 impl Follower {
     /// The state that is kept while a resync runs, or was cut off.
     pub fn consistent(&self) -> Option<consistent::Shown> {
-        let keep = self.objects.lock().as_ref().and_then(|objects| objects.keep());
+        let keep = self
+            .objects
+            .lock()
+            .as_ref()
+            .and_then(|objects| objects.keep());
         consistent::shown(&self.hidden, keep.as_deref())
     }
 
@@ -565,10 +715,19 @@ impl Follower {
         rollback::may_put_back(&self.hidden, self.identity().as_ref())?;
         {
             let current = self.current.lock();
-            let refused =
-                |why: &str, cure: &str| Failure::new(FailureKind::Refused, "cannot put the last consistent state back", why, cure);
+            let refused = |why: &str, cure: &str| {
+                Failure::new(
+                    FailureKind::Refused,
+                    "cannot put the last consistent state back",
+                    why,
+                    cure,
+                )
+            };
             if current.is_some() {
-                return Err(refused("a primary is connected, and the resync goes on", "let it end, or stop the primary first"));
+                return Err(refused(
+                    "a primary is connected, and the resync goes on",
+                    "let it end, or stop the primary first",
+                ));
             }
             if dry_run {
                 return Ok(None);
@@ -577,14 +736,28 @@ impl Follower {
                 return Err(refused("that is being done already", "wait for its end"));
             }
         }
-        let failed = |why: String| Failure::new(FailureKind::Failed, "cannot put the last consistent state back", why, "see the log");
-        let outcome = self.objects().map_err(|why| failed(why.to_string())).and_then(|objects| {
-            rollback::put_back(&objects, &self.hidden, |done| self.store(|identity| identity.put_back(done.follows)).map_err(failed))
-        });
+        let failed = |why: String| {
+            Failure::new(
+                FailureKind::Failed,
+                "cannot put the last consistent state back",
+                why,
+                "see the log",
+            )
+        };
+        let outcome = self
+            .objects()
+            .map_err(|why| failed(why.to_string()))
+            .and_then(|objects| {
+                rollback::put_back(&objects, &self.hidden, |done| {
+                    self.store(|identity| identity.put_back(done.follows))
+                        .map_err(failed)
+                })
+            });
         self.putting_back.store(false, SeqCst);
         let done = outcome?;
         let reason = "the state from before the resync was put back".to_owned();
-        self.status.set(State::Wait, self.data(), reason, "put_back");
+        self.status
+            .set(State::Wait, self.data(), reason, "put_back");
         Ok(Some(done))
     }
 }

@@ -3,7 +3,8 @@
 
 use super::control::{self, short};
 use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 use std::fs::{self, File};
 use std::io::{self, IoSlice, IoSliceMut};
@@ -47,7 +48,10 @@ impl Receiver {
 
     /// For another thread.
     pub fn try_clone(&self) -> io::Result<Receiver> {
-        Ok(Receiver { socket: self.socket.try_clone()?, path: self.path.clone() })
+        Ok(Receiver {
+            socket: self.socket.try_clone()?,
+            path: self.path.clone(),
+        })
     }
 
     /// The next connection.
@@ -66,7 +70,10 @@ impl Receiver {
         }
         match handed {
             Some(descriptor) if byte == HAND => Ok(TcpStream::from(descriptor)),
-            _ => Err(io::Error::new(io::ErrorKind::InvalidData, "no connection was handed over")),
+            _ => Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "no connection was handed over",
+            )),
         }
     }
 
@@ -91,7 +98,12 @@ pub fn hand(run: &Path, name: &str, stream: &TcpStream) -> io::Result<()> {
     if !control.push(SendAncillaryMessage::ScmRights(&descriptors)) {
         return Err(io::Error::other("no room for a descriptor"));
     }
-    sendmsg(socket.as_fd(), &[IoSlice::new(&HAND)], &mut control, SendFlags::DONTWAIT)?;
+    sendmsg(
+        socket.as_fd(),
+        &[IoSlice::new(&HAND)],
+        &mut control,
+        SendFlags::DONTWAIT,
+    )?;
     Ok(())
 }
 

@@ -50,7 +50,14 @@ impl fmt::Display for Holder {
             HeldBy::Open(path) => ("open file", path),
             HeldBy::Mapped(path) => ("mapped file", path),
         };
-        write!(f, "{} (pid {}: {way} {}, user {})", self.command, self.pid, path.display(), self.user)
+        write!(
+            f,
+            "{} (pid {}: {way} {}, user {})",
+            self.command,
+            self.pid,
+            path.display(),
+            self.user
+        )
     }
 }
 
@@ -60,14 +67,22 @@ impl Holder {
         let read = |name: &str| fs::read(format!("/proc/{pid}/{name}")).unwrap_or_default();
         let command = String::from_utf8_lossy(read("comm").trim_ascii_end()).into_owned();
         let status = String::from_utf8_lossy(&read("status")).into_owned();
-        let user = status.lines().find_map(|line| line.strip_prefix("Uid:")?.split_whitespace().next()).unwrap_or("unknown");
+        let user = status
+            .lines()
+            .find_map(|line| line.strip_prefix("Uid:")?.split_whitespace().next())
+            .unwrap_or("unknown");
         let accounts = fs::read_to_string("/etc/passwd").unwrap_or_default();
         let name = accounts.lines().find_map(|line| {
             let mut fields = line.split(':');
             let name = fields.next()?;
             (fields.nth(1)? == user).then_some(name)
         });
-        Holder { pid, command, user: name.unwrap_or(user).to_owned(), how }
+        Holder {
+            pid,
+            command,
+            user: name.unwrap_or(user).to_owned(),
+            how,
+        }
     }
 }
 
@@ -90,7 +105,10 @@ pub fn describe(holders: &[Holder]) -> String {
 pub fn holders(dir: &Path) -> Vec<Holder> {
     let dir = mounts::resolve(dir).unwrap_or_else(|_| dir.to_path_buf());
     let mut scan = Scan::new(dir);
-    others().filter_map(|pid| scan.process(pid)).take(HOLDERS).collect()
+    others()
+        .filter_map(|pid| scan.process(pid))
+        .take(HOLDERS)
+        .collect()
 }
 
 /// The processes other than this one that use the file system `device` (`major:minor`) itself, mounted on `dir` here or
@@ -98,11 +116,20 @@ pub fn holders(dir: &Path) -> Vec<Holder> {
 /// or in another one inside.
 pub fn users_of(device: &str, dir: &Path) -> Vec<Holder> {
     let places = vec![(device.to_owned(), PathBuf::from("/"))];
-    let mut scan = Scan { places, prefixes: HashMap::new(), program: program(), device: Some(device.to_owned()) };
+    let mut scan = Scan {
+        places,
+        prefixes: HashMap::new(),
+        program: program(),
+        device: Some(device.to_owned()),
+    };
     if let Ok(own) = fs::read_link("/proc/thread-self/ns/mnt") {
-        scan.prefixes.insert(own.into_os_string(), vec![dir.to_path_buf()]);
+        scan.prefixes
+            .insert(own.into_os_string(), vec![dir.to_path_buf()]);
     }
-    others().filter_map(|pid| scan.process(pid)).take(HOLDERS).collect()
+    others()
+        .filter_map(|pid| scan.process(pid))
+        .take(HOLDERS)
+        .collect()
 }
 
 /// The processes other than this one that have files open through mounts `ids` of the file system `device`: mounts that somebody has
@@ -113,22 +140,36 @@ pub fn users_of_mounts(device: &str, ids: &[u64]) -> Vec<Holder> {
     }
     let uses = |pid: u32| {
         let process = PathBuf::from(format!("/proc/{pid}"));
-        let descriptors = fs::read_dir(process.join("fd")).ok()?.flatten().take(HOLDER_DESCRIPTORS);
+        let descriptors = fs::read_dir(process.join("fd"))
+            .ok()?
+            .flatten()
+            .take(HOLDER_DESCRIPTORS);
         let through = |number: OsString| {
             let about = fs::read_to_string(process.join("fdinfo").join(number)).ok()?;
-            about.lines().find_map(|line| line.strip_prefix("mnt_id:"))?.trim().parse().ok()
+            about
+                .lines()
+                .find_map(|line| line.strip_prefix("mnt_id:"))?
+                .trim()
+                .parse()
+                .ok()
         };
-        let mut open = descriptors.filter(|entry| through(entry.file_name()).is_some_and(|mount| ids.contains(&mount)));
+        let mut open = descriptors
+            .filter(|entry| through(entry.file_name()).is_some_and(|mount| ids.contains(&mount)));
         // Numbers of mounts are given again.
         let open = open.find(|entry| device_of(&entry.path()).as_deref() == Some(device))?;
-        Some(Holder::of(pid, HeldBy::Open(fs::read_link(open.path()).ok()?)))
+        Some(Holder::of(
+            pid,
+            HeldBy::Open(fs::read_link(open.path()).ok()?),
+        ))
     };
     others().filter_map(uses).take(HOLDERS).collect()
 }
 
 fn others() -> impl Iterator<Item = u32> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(|pid| *pid != std::process::id())
+    processes
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .filter(|pid| *pid != std::process::id())
 }
 
 /// A directory of a file system: `(device, path inside it)`.
@@ -154,13 +195,23 @@ impl Scan {
         if let Ok(own) = fs::read_link("/proc/thread-self/ns/mnt") {
             prefixes.insert(own.into_os_string(), vec![dir.clone()]);
         }
-        Scan { places: places(&dir).unwrap_or_default(), prefixes, program: program(), device: None }
+        Scan {
+            places: places(&dir).unwrap_or_default(),
+            prefixes,
+            program: program(),
+            device: None,
+        }
     }
 
     fn process(&mut self, pid: u32) -> Option<Holder> {
         let process = PathBuf::from(format!("/proc/{pid}"));
         let (program, device) = (self.program.clone(), self.device.clone());
-        let how = find(&process, self.prefixes_of(&process)?, program.as_deref(), device.as_deref())?;
+        let how = find(
+            &process,
+            self.prefixes_of(&process)?,
+            program.as_deref(),
+            device.as_deref(),
+        )?;
         Some(Holder::of(pid, how))
     }
 
@@ -168,7 +219,10 @@ impl Scan {
         let namespace = fs::read_link(process.join("ns/mnt")).ok()?.into_os_string();
         let seen = self.prefixes.entry(namespace).or_insert_with(|| {
             let mounts = mounts::read(&process.join("mountinfo")).unwrap_or_default();
-            self.places.iter().flat_map(|place| seen_at(place, &mounts)).collect()
+            self.places
+                .iter()
+                .flat_map(|place| seen_at(place, &mounts))
+                .collect()
         });
         Some(seen)
     }
@@ -177,7 +231,10 @@ impl Scan {
 /// The places `dir` stands for: that of the mount it is on, and of every mount stacked on it.
 fn places(dir: &Path) -> io::Result<Vec<DevicePath>> {
     let mounts = mounts::list()?;
-    let mut places: Vec<DevicePath> = mounts::stack(&mounts, dir)?.into_iter().map(|m| (m.device.clone(), m.root.clone())).collect();
+    let mut places: Vec<DevicePath> = mounts::stack(&mounts, dir)?
+        .into_iter()
+        .map(|m| (m.device.clone(), m.root.clone()))
+        .collect();
     if let Some(parent) = dir.parent() {
         let below = mounts::id_of(parent)?;
         let base = mounts.iter().find(|m| m.id == below);
@@ -197,19 +254,29 @@ fn seen_at((device, root): &DevicePath, mounts: &[Mount]) -> Vec<PathBuf> {
                 Ok(below) => mount.point.join(below),
                 Err(_) => mount.root.starts_with(root).then(|| mount.point.clone())?,
             };
-            let hidden = mounts.iter().any(|m| m.parent == mount.id && path.starts_with(&m.point));
+            let hidden = mounts
+                .iter()
+                .any(|m| m.parent == mount.id && path.starts_with(&m.point));
             (!hidden).then_some(path)
         })
         .collect()
 }
 
-fn find(process: &Path, prefixes: &[PathBuf], program: Option<&Path>, device: Option<&str>) -> Option<HeldBy> {
+fn find(
+    process: &Path,
+    prefixes: &[PathBuf],
+    program: Option<&Path>,
+    device: Option<&str>,
+) -> Option<HeldBy> {
     // The engines of other modules map nothing of any directory, and there may be hundreds.
     let own = || program.is_some() && fs::read_link(process.join("exe")).ok().as_deref() == program;
     // By path first: nothing else is asked, which might be on a server that does not answer.
-    let there = |link: &Path| device.is_none_or(|device| device_of(link).as_deref() == Some(device));
+    let there =
+        |link: &Path| device.is_none_or(|device| device_of(link).as_deref() == Some(device));
     let held = |link: PathBuf| {
-        let path = fs::read_link(&link).ok().filter(|path| matches(path.as_os_str().as_bytes(), prefixes));
+        let path = fs::read_link(&link)
+            .ok()
+            .filter(|path| matches(path.as_os_str().as_bytes(), prefixes));
         path.filter(|_| there(&link))
     };
     let plain = |name: &str| held(process.join(name));
@@ -218,10 +285,22 @@ fn find(process: &Path, prefixes: &[PathBuf], program: Option<&Path>, device: Op
         .or_else(|| plain("root").map(HeldBy::Root))
         .or_else(|| plain("exe").map(HeldBy::Program))
         .or_else(|| {
-            let descriptors = fs::read_dir(process.join("fd")).ok()?.flatten().take(HOLDER_DESCRIPTORS);
-            descriptors.map(|entry| entry.path()).find_map(held).map(HeldBy::Open)
+            let descriptors = fs::read_dir(process.join("fd"))
+                .ok()?
+                .flatten()
+                .take(HOLDER_DESCRIPTORS);
+            descriptors
+                .map(|entry| entry.path())
+                .find_map(held)
+                .map(HeldBy::Open)
         })
-        .or_else(|| if own() { None } else { mapped(&process.join("maps"), prefixes, device).map(HeldBy::Mapped) })
+        .or_else(|| {
+            if own() {
+                None
+            } else {
+                mapped(&process.join("maps"), prefixes, device).map(HeldBy::Mapped)
+            }
+        })
 }
 
 /// The file system that a link of /proc leads to, as the kernel knows it: no engine is asked, which may be gone.
@@ -239,18 +318,29 @@ fn matches(path: &[u8], prefixes: &[PathBuf]) -> bool {
 fn mapped(maps: &Path, prefixes: &[PathBuf], device: Option<&str>) -> Option<PathBuf> {
     let mut table = Vec::new();
     // An error in the middle means that the process ended; what was read by then still counts.
-    let _ = fs::File::open(maps).ok()?.take(HOLDER_MAPPINGS).read_to_end(&mut table);
+    let _ = fs::File::open(maps)
+        .ok()?
+        .take(HOLDER_MAPPINGS)
+        .read_to_end(&mut table);
     let paths = table.split(|&byte| byte == b'\n').filter_map(|line| {
         let start = line.iter().position(|&byte| byte == b'/')?;
-        device.is_none_or(|device| maps_device(&line[..start]).as_deref() == Some(device)).then_some(())?;
+        device
+            .is_none_or(|device| maps_device(&line[..start]).as_deref() == Some(device))
+            .then_some(())?;
         Some(mounts::unescape(&line[start..]))
     });
-    paths.into_iter().find(|path| matches(path.as_os_str().as_bytes(), prefixes))
+    paths
+        .into_iter()
+        .find(|path| matches(path.as_os_str().as_bytes(), prefixes))
 }
 
 /// The fourth word: `fd:01`, in hexadecimal.
 fn maps_device(head: &[u8]) -> Option<String> {
-    let (major, minor) = std::str::from_utf8(head).ok()?.split_whitespace().nth(3)?.split_once(':')?;
+    let (major, minor) = std::str::from_utf8(head)
+        .ok()?
+        .split_whitespace()
+        .nth(3)?
+        .split_once(':')?;
     let number = |digits| u32::from_str_radix(digits, 16).ok();
     Some(format!("{}:{}", number(major)?, number(minor)?))
 }
@@ -270,10 +360,19 @@ mod tests {
         fn shell(script: &str, at: &Path) -> Other {
             let script = format!("{script}; echo set; read wait");
             let mut shell = Command::new("sh");
-            shell.args(["-c", &script]).current_dir(at).stdin(Stdio::piped()).stdout(Stdio::piped());
+            shell
+                .args(["-c", &script])
+                .current_dir(at)
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped());
             let mut child = shell.spawn().unwrap();
             let mut word = [0; 4];
-            child.stdout.as_mut().unwrap().read_exact(&mut word).unwrap();
+            child
+                .stdout
+                .as_mut()
+                .unwrap()
+                .read_exact(&mut word)
+                .unwrap();
             Other(child)
         }
     }
@@ -303,8 +402,14 @@ mod tests {
             assert_eq!((holder.pid, holder.command.as_str()), (other.0.id(), "sh"));
             assert_eq!(holder.how, HeldBy::WorkingDirectory(dir.join("sub")));
         }
-        let _other = Other::shell(&format!("exec 5>{0}/file; rm {0}/file", dir.display()), Path::new("/"));
-        assert_eq!(only(&dir).how, HeldBy::Open(PathBuf::from(format!("{}/file (deleted)", dir.display()))));
+        let _other = Other::shell(
+            &format!("exec 5>{0}/file; rm {0}/file", dir.display()),
+            Path::new("/"),
+        );
+        assert_eq!(
+            only(&dir).how,
+            HeldBy::Open(PathBuf::from(format!("{}/file (deleted)", dir.display())))
+        );
         assert_eq!(holders(&dir.join("sub")), []);
     }
 
@@ -313,11 +418,17 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let dir = fs::canonicalize(temp.path()).unwrap();
         fs::copy("/bin/cat", dir.join("cat")).unwrap();
-        let child = Command::new(dir.join("cat")).stdin(Stdio::piped()).spawn().unwrap();
+        let child = Command::new(dir.join("cat"))
+            .stdin(Stdio::piped())
+            .spawn()
+            .unwrap();
         let other = Other(child);
         assert_eq!(only(&dir).how, HeldBy::Program(dir.join("cat")));
         let maps = PathBuf::from(format!("/proc/{}/maps", other.0.id()));
-        assert_eq!(mapped(&maps, std::slice::from_ref(&dir), None), Some(dir.join("cat")));
+        assert_eq!(
+            mapped(&maps, std::slice::from_ref(&dir), None),
+            Some(dir.join("cat"))
+        );
     }
 
     #[test]
@@ -350,16 +461,35 @@ mod tests {
             assert_eq!(users_of(&device, &dir), []);
             let shell = Other::shell("true", &dir);
             let found = users_of(&device, &dir);
-            assert_eq!(found.iter().map(|holder| holder.pid).collect::<Vec<_>>(), [shell.0.id()], "and not {}", beneath.0.id());
+            assert_eq!(
+                found.iter().map(|holder| holder.pid).collect::<Vec<_>>(),
+                [shell.0.id()],
+                "and not {}",
+                beneath.0.id()
+            );
             let program = dir.join("cat");
             fs::copy("/bin/cat", &program).unwrap();
-            let mut runs = Other(Command::new(&program).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+            let mut runs = Other(
+                Command::new(&program)
+                    .stdin(Stdio::piped())
+                    .stdout(Stdio::piped())
+                    .spawn()
+                    .unwrap(),
+            );
             // Its start is told before it is mapped: once it answers, it is.
             runs.0.stdin.as_mut().unwrap().write_all(b"x").unwrap();
-            runs.0.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+            runs.0
+                .stdout
+                .as_mut()
+                .unwrap()
+                .read_exact(&mut [0])
+                .unwrap();
             let maps = PathBuf::from(format!("/proc/{}/maps", runs.0.id()));
             let mapped = |device| mapped(&maps, std::slice::from_ref(&dir), Some(device));
-            assert_eq!((mapped(&device), mapped("0:0")), (Some(program.clone()), None));
+            assert_eq!(
+                (mapped(&device), mapped("0:0")),
+                (Some(program.clone()), None)
+            );
         });
     }
 
@@ -376,8 +506,16 @@ mod tests {
 
     #[test]
     fn a_line_for_the_operator() {
-        let holder = Holder { pid: 812, command: "bash".into(), user: "alice".into(), how: HeldBy::WorkingDirectory("/data/x".into()) };
-        assert_eq!(describe(&[holder]), "bash (pid 812: working directory /data/x, user alice)");
+        let holder = Holder {
+            pid: 812,
+            command: "bash".into(),
+            user: "alice".into(),
+            how: HeldBy::WorkingDirectory("/data/x".into()),
+        };
+        assert_eq!(
+            describe(&[holder]),
+            "bash (pid 812: working directory /data/x, user alice)"
+        );
         assert_eq!(Holder::of(1, HeldBy::Root("/".into())).user, "root");
     }
 }

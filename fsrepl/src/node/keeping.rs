@@ -15,10 +15,18 @@ use std::io;
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
-const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const DIRECTORY: OFlags = OFlags::RDONLY
+    .union(OFlags::DIRECTORY)
+    .union(OFlags::NOFOLLOW)
+    .union(OFlags::CLOEXEC);
 
 pub(super) fn cannot(why: &io::Error) -> Failure {
-    Failure::new(FailureKind::Failed, "cannot look at kept trees", why.to_string(), "check the file system of the directory")
+    Failure::new(
+        FailureKind::Failed,
+        "cannot look at kept trees",
+        why.to_string(),
+        "check the file system of the directory",
+    )
 }
 
 /// The trees kept in a replica, with where they are.
@@ -49,12 +57,18 @@ pub(super) fn list(hidden: &OwnedFd, dir: &Path) -> Vec<KeptTree> {
 /// The newest of them, in short: what the other node is told.
 pub fn newest(mut all: Vec<KeptTree>) -> Vec<KeptTree> {
     all.drain(..all.len().saturating_sub(KEPT_TOLD));
-    all.iter_mut().for_each(|tree| (tree.renamed_in, tree.newest_files) = Default::default());
+    all.iter_mut()
+        .for_each(|tree| (tree.renamed_in, tree.newest_files) = Default::default());
     all
 }
 
 fn none(what: &str, id: &str) -> Failure {
-    Failure::new(FailureKind::Failed, format!("cannot {what} {id}"), "nothing of that name is kept", "`understudy kept` lists what is")
+    Failure::new(
+        FailureKind::Failed,
+        format!("cannot {what} {id}"),
+        "nothing of that name is kept",
+        "`understudy kept` lists what is",
+    )
 }
 
 /// Removes one, for good.
@@ -67,7 +81,12 @@ pub(super) fn remove(hidden: &OwnedFd, id: &str) -> Result<(), Failure> {
         Ok(false) => Err(none("remove", id)),
         Err(why) if why.kind() == io::ErrorKind::ReadOnlyFilesystem => {
             let cure = "start the module, or open its directories with `understudy unguard`, and say it again";
-            Err(Failure::new(FailureKind::Refused, format!("cannot remove {id}"), "the directory is covered read-only", cure))
+            Err(Failure::new(
+                FailureKind::Refused,
+                format!("cannot remove {id}"),
+                "the directory is covered read-only",
+                cure,
+            ))
         }
         Err(why) => Err(cannot(&why)),
     }
@@ -78,8 +97,17 @@ pub(super) fn remove(hidden: &OwnedFd, id: &str) -> Result<(), Failure> {
 /// # Errors
 /// `dir` cannot be opened. One that is no replica is no error: it keeps nothing.
 pub fn offline(dir: &Path) -> Result<Kept, Failure> {
-    let Some(hidden) = hidden(dir)? else { return Ok(Kept { schema: SCHEMA, ..Kept::default() }) };
-    Ok(Kept { schema: SCHEMA, kept: list(&hidden, dir), consistent: kept::consistent::shown(&hidden, None) })
+    let Some(hidden) = hidden(dir)? else {
+        return Ok(Kept {
+            schema: SCHEMA,
+            ..Kept::default()
+        });
+    };
+    Ok(Kept {
+        schema: SCHEMA,
+        kept: list(&hidden, dir),
+        consistent: kept::consistent::shown(&hidden, None),
+    })
 }
 
 /// The same three questions as an engine answers, of a directory on which none runs.
@@ -89,9 +117,20 @@ pub fn offline(dir: &Path) -> Result<Kept, Failure> {
 pub fn answer_offline(dir: &Path, request: &Request) -> Result<Value, Failure> {
     match request {
         Request::Kept {} => say(offline(dir)?),
-        Request::KeptRemove { id } => remove(&hidden(dir)?.ok_or_else(|| none("remove", id))?, id).and(say(DONE)),
-        Request::KeptExport { id, to } => say(export(&hidden(dir)?.ok_or_else(|| none("copy", id))?, (id, dir), to)?),
-        _ => Err(Failure::new(FailureKind::Unreachable, "cannot do that", "no engine runs here", "start the module")),
+        Request::KeptRemove { id } => {
+            remove(&hidden(dir)?.ok_or_else(|| none("remove", id))?, id).and(say(DONE))
+        }
+        Request::KeptExport { id, to } => say(export(
+            &hidden(dir)?.ok_or_else(|| none("copy", id))?,
+            (id, dir),
+            to,
+        )?),
+        _ => Err(Failure::new(
+            FailureKind::Unreachable,
+            "cannot do that",
+            "no engine runs here",
+            "start the module",
+        )),
     }
 }
 
@@ -103,10 +142,20 @@ fn hidden(dir: &Path) -> Result<Option<OwnedFd>, Failure> {
 }
 
 /// Copies a kept tree to where an application can use it; what was begun and failed is removed again.
-pub(super) fn export(hidden: &OwnedFd, (id, dir): (&str, &Path), to: &Path) -> Result<Exported, Failure> {
+pub(super) fn export(
+    hidden: &OwnedFd,
+    (id, dir): (&str, &Path),
+    to: &Path,
+) -> Result<Exported, Failure> {
     let refused = |why: String| {
-        let cure = "name a directory that is empty or does not exist, outside of what is replicated";
-        Failure::new(FailureKind::Refused, format!("cannot copy {id} to {}", to.display()), why, cure)
+        let cure =
+            "name a directory that is empty or does not exist, outside of what is replicated";
+        Failure::new(
+            FailureKind::Refused,
+            format!("cannot copy {id} to {}", to.display()),
+            why,
+            cure,
+        )
     };
     if !to.is_absolute() || to.starts_with(dir) {
         return Err(refused("that is no place for it".into()));
@@ -116,17 +165,29 @@ pub(super) fn export(hidden: &OwnedFd, (id, dir): (&str, &Path), to: &Path) -> R
         Ok(()) | Err(Errno::EXIST) => {}
         Err(why) => return Err(refused(why.to_string())),
     }
-    let place = rustix::fs::openat(CWD, to, DIRECTORY, Mode::empty()).map_err(|why| refused(why.to_string()))?;
+    let place = rustix::fs::openat(CWD, to, DIRECTORY, Mode::empty())
+        .map_err(|why| refused(why.to_string()))?;
     let there = copy::names(place.as_fd()).map_err(|why| refused(why.to_string()))?;
     if there.iter().any(|name| name.as_c_str() != c"lost+found") {
         return Err(refused("it is not empty".into()));
     }
     let exported = kept::export(hidden, id, place.as_fd()).map_err(|why| {
-        for name in copy::names(place.as_fd()).unwrap_or_default().into_iter().filter(|name| !there.contains(name)) {
+        for name in copy::names(place.as_fd())
+            .unwrap_or_default()
+            .into_iter()
+            .filter(|name| !there.contains(name))
+        {
             let _ = remove_tree(&place, &name, &AtomicBool::new(false));
         }
         refused(why.to_string())
     })?;
     let tree = exported.ok_or_else(|| none("copy", id))?;
-    Ok(Exported { schema: SCHEMA, exported: id.to_owned(), to: to.to_owned(), whole: tree.whole, files: tree.files, bytes: tree.bytes })
+    Ok(Exported {
+        schema: SCHEMA,
+        exported: id.to_owned(),
+        to: to.to_owned(),
+        whole: tree.whole,
+        files: tree.files,
+        bytes: tree.bytes,
+    })
 }

@@ -27,20 +27,36 @@ enum AcceptWaker {
 
 /// Starts to listen.
 pub(super) fn listen(follower: Arc<Follower>) -> io::Result<Listening> {
-    let (wake, next): (AcceptWaker, Box<dyn FnMut() -> io::Result<TcpStream> + Send>) = match &follower.options.listen {
+    let (wake, next): (
+        AcceptWaker,
+        Box<dyn FnMut() -> io::Result<TcpStream> + Send>,
+    ) = match &follower.options.listen {
         Listen::Address(address) => {
             let listener = TcpListener::bind(address)?;
-            (AcceptWaker::Address(listener.local_addr()?), Box::new(move || listener.accept().map(|(stream, _)| stream)))
+            (
+                AcceptWaker::Address(listener.local_addr()?),
+                Box::new(move || listener.accept().map(|(stream, _)| stream)),
+            )
         }
         Listen::Handed(_) => {
-            let receiver = handed::Receiver::bind(&follower.options.places.run, &follower.options.name)?;
+            let receiver =
+                handed::Receiver::bind(&follower.options.places.run, &follower.options.name)?;
             let taking = receiver.try_clone()?;
-            (AcceptWaker::Handed(receiver), Box::new(move || taking.next()))
+            (
+                AcceptWaker::Handed(receiver),
+                Box::new(move || taking.next()),
+            )
         }
     };
     let serving = follower.clone();
-    let thread = std::thread::Builder::new().name("accept".into()).spawn(move || accept(&serving, next))?;
-    Ok(Listening { follower, wake, thread })
+    let thread = std::thread::Builder::new()
+        .name("accept".into())
+        .spawn(move || accept(&serving, next))?;
+    Ok(Listening {
+        follower,
+        wake,
+        thread,
+    })
 }
 
 /// A primary that a cluster names has its place before it has proved anything.
@@ -63,8 +79,12 @@ fn accept(serving: &Arc<Follower>, mut next: impl FnMut() -> io::Result<TcpStrea
             std::thread::sleep(Duration::from_millis(50));
             continue;
         };
-        let Ok(from) = stream.peer_addr() else { continue };
-        let Some(place) = places.take(from.ip(), &stream) else { continue };
+        let Ok(from) = stream.peer_addr() else {
+            continue;
+        };
+        let Some(place) = places.take(from.ip(), &stream) else {
+            continue;
+        };
         let follower = serving.clone();
         let session = std::thread::Builder::new().name("session".into());
         // Without a thread the connection is closed; the primary comes again.
@@ -79,7 +99,11 @@ impl Listening {
         let woken = match self.wake {
             AcceptWaker::Address(mut own) => {
                 if own.ip().is_unspecified() {
-                    own.set_ip(if own.is_ipv4() { [127, 0, 0, 1].into() } else { std::net::Ipv6Addr::LOCALHOST.into() });
+                    own.set_ip(if own.is_ipv4() {
+                        [127, 0, 0, 1].into()
+                    } else {
+                        std::net::Ipv6Addr::LOCALHOST.into()
+                    });
                 }
                 TcpStream::connect_timeout(&own, Duration::from_millis(500)).is_ok()
             }
@@ -107,10 +131,14 @@ mod tests {
             let places = places(listen);
             let (ours, mut theirs) = UnixStream::pair().unwrap();
             let _place = places.take(node, &ours).unwrap();
-            let flood: Vec<_> = (0..200).map(|n| places.take(IpAddr::from([10, 0, 1, n]), UnixStream::pair().unwrap().0)).collect();
+            let flood: Vec<_> = (0..200)
+                .map(|n| places.take(IpAddr::from([10, 0, 1, n]), UnixStream::pair().unwrap().0))
+                .collect();
             assert!(flood.iter().all(Option::is_some));
             theirs.set_nonblocking(true).unwrap();
-            theirs.read(&mut [0]).is_err_and(|why| why.kind() == ErrorKind::WouldBlock)
+            theirs
+                .read(&mut [0])
+                .is_err_and(|why| why.kind() == ErrorKind::WouldBlock)
         };
         assert!(stays(&Listen::Handed(vec![node])));
         assert!(!stays(&Listen::Handed(Vec::new())), "the flood is one");

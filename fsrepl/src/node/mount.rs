@@ -46,13 +46,28 @@ fn refuse_busy(dir: &Path) -> Result<(), Failure> {
     }
     let why = format!("it is in use by {}", holders::describe(&holders));
     let cure = "stop them first, a service by `systemctl disable --now` on both servers: what they have open would not be replicated";
-    Err(Failure::new(FailureKind::Refused, format!("cannot take over {}", dir.display()), why, cure))
+    Err(Failure::new(
+        FailureKind::Refused,
+        format!("cannot take over {}", dir.display()),
+        why,
+        cure,
+    ))
 }
 
 /// With `hidden`, ids are kept there from one run to the next.
-pub(super) fn volume(options: &MountOptions, tree: &PrivateTree, hidden: Option<&OwnedFd>) -> Result<Volume, Failure> {
-    let exclude = Exclude::new(&options.exclude)
-        .map_err(|why| Failure::new(FailureKind::Usage, "cannot use --exclude", why, "for example --exclude '/tmp/**'"))?;
+pub(super) fn volume(
+    options: &MountOptions,
+    tree: &PrivateTree,
+    hidden: Option<&OwnedFd>,
+) -> Result<Volume, Failure> {
+    let exclude = Exclude::new(&options.exclude).map_err(|why| {
+        Failure::new(
+            FailureKind::Usage,
+            "cannot use --exclude",
+            why,
+            "for example --exclude '/tmp/**'",
+        )
+    })?;
     let root = tree.duplicate().map_err(|why| failed(&options.dir, why))?;
     let objects = match hidden {
         Some(hidden) => Objects::open(root, hidden).map_err(|why| failed(&options.dir, why))?,
@@ -88,7 +103,11 @@ pub(super) fn unmount(
             Err(why) => return Err(failed(dir, why)),
         }
         // Whoever cannot be named (a request that is being answered) is mostly gone at the next look.
-        let users = if pause < LEAVE_LOOK.1 { Vec::new() } else { holders::holders(dir) };
+        let users = if pause < LEAVE_LOOK.1 {
+            Vec::new()
+        } else {
+            holders::holders(dir)
+        };
         let named = holders::describe(&users);
         if !users.is_empty() && named != told {
             report(EngineEvent::Notice(format!(
@@ -110,7 +129,12 @@ pub(super) fn unmount(
     mounted.join().map_err(|why| failed(dir, why))?;
     Ok(users.map(|users| {
         let why = format!("it was in use by {}", holders::describe(&users));
-        Failure::new(FailureKind::Failed, format!("{} was cut off", dir.display()), why, "restart what used it")
+        Failure::new(
+            FailureKind::Failed,
+            format!("{} was cut off", dir.display()),
+            why,
+            "restart what used it",
+        )
     }))
 }
 
@@ -128,7 +152,9 @@ fn end_copies(
         let mut users = holders::users_of(mounted.device(), dir);
         users.extend(holders::users_of_mounts(mounted.device(), lost));
         if users.is_empty() {
-            tracing::info!("copies of the mount in other mount namespaces are ended: nobody uses them");
+            tracing::info!(
+                "copies of the mount in other mount namespaces are ended: nobody uses them"
+            );
             mounted.abort().map_err(|why| failed(dir, why))?;
             return Ok(None);
         }
@@ -166,17 +192,32 @@ pub(super) fn open_hidden(tree: &PrivateTree) -> Result<OwnedFd, Failure> {
 /// An engine lives, a mount cannot be taken off, or there are more than [`STALE_MOUNTS`].
 pub fn clean(dir: &Path) -> Result<Vec<String>, Failure> {
     // A path that does not resolve has nothing stale on it; `PrivateTree::open` says what it lacks.
-    let Some(dir) = mounts::resolve(dir).ok().filter(|_| mounts::strange_link(dir).is_none()) else { return Ok(Vec::new()) };
+    let Some(dir) = mounts::resolve(dir)
+        .ok()
+        .filter(|_| mounts::strange_link(dir).is_none())
+    else {
+        return Ok(Vec::new());
+    };
     let mut removed = Vec::new();
     while removed.len() < STALE_MOUNTS {
-        let Some((leftover, mount)) = top(&dir)? else { return Ok(removed) };
+        let Some((leftover, mount)) = top(&dir)? else {
+            return Ok(removed);
+        };
         if leftover == Leftover::Engine {
             refuse_living(&dir)?;
         }
-        mounts::detach(&dir, mount).map_err(|error| cannot_clean(&dir, format!("{} cannot be taken off ({error})", leftover.words())))?;
+        mounts::detach(&dir, mount).map_err(|error| {
+            cannot_clean(
+                &dir,
+                format!("{} cannot be taken off ({error})", leftover.words()),
+            )
+        })?;
         removed.push(format!("took {} off {}", leftover.words(), dir.display()));
     }
-    Err(cannot_clean(&dir, format!("more than {STALE_MOUNTS} stale mounts lie on it")))
+    Err(cannot_clean(
+        &dir,
+        format!("more than {STALE_MOUNTS} stale mounts lie on it"),
+    ))
 }
 
 /// Whether a read-only cover lies on `dir`.
@@ -207,8 +248,11 @@ impl Leftover {
 /// What of ours is the topmost mount on `dir`, and which mount that is, if it is ours.
 fn top(dir: &Path) -> Result<Option<(Leftover, u64)>, Failure> {
     let mounts = mounts::listed()?;
-    let stack = mounts::stack(&mounts, dir).map_err(|error| cannot_clean(dir, error.to_string()))?;
-    let Some(top) = stack.last() else { return Ok(None) };
+    let stack =
+        mounts::stack(&mounts, dir).map_err(|error| cannot_clean(dir, error.to_string()))?;
+    let Some(top) = stack.last() else {
+        return Ok(None);
+    };
     if top.kind == FUSE_KIND {
         return Ok(Some((Leftover::Engine, top.id)));
     }
@@ -226,7 +270,12 @@ fn refuse_living(dir: &Path) -> Result<(), Failure> {
         .name("stale-probe".to_owned())
         .spawn(move || {
             // Past the kernel's cached attributes, which a dead engine may have left valid.
-            let asked = statx(CWD, &path, AtFlags::STATX_FORCE_SYNC, StatxFlags::BASIC_STATS);
+            let asked = statx(
+                CWD,
+                &path,
+                AtFlags::STATX_FORCE_SYNC,
+                StatxFlags::BASIC_STATS,
+            );
             let _ = answer.send(asked.map(drop));
         })
         .map_err(|error| cannot_clean(dir, error.to_string()))?;
@@ -242,7 +291,10 @@ fn refuse_living(dir: &Path) -> Result<(), Failure> {
         Err(_) => Err(Failure::new(
             FailureKind::Refused,
             what,
-            format!("another engine has it mounted and did not answer within {} s", STALE_PROBE.as_secs()),
+            format!(
+                "another engine has it mounted and did not answer within {} s",
+                STALE_PROBE.as_secs()
+            ),
             "end that engine (kill -9 if it is stopped), then start again",
         )),
     }
@@ -250,7 +302,12 @@ fn refuse_living(dir: &Path) -> Result<(), Failure> {
 
 fn cannot_clean(dir: &Path, why: impl Into<String>) -> Failure {
     let what = format!("cannot clean up over {}", dir.display());
-    Failure::new(FailureKind::Failed, what, why, format!("take it off by hand: umount -l {}", dir.display()))
+    Failure::new(
+        FailureKind::Failed,
+        what,
+        why,
+        format!("take it off by hand: umount -l {}", dir.display()),
+    )
 }
 
 #[cfg(test)]
@@ -318,7 +375,10 @@ mod tests {
             fs::create_dir(&dir).unwrap();
             mount_bind(&other, &dir).unwrap();
             rustix::mount::mount_remount(&dir, MountFlags::BIND | MountFlags::RDONLY, "").unwrap();
-            assert!(clean(&dir).unwrap().is_empty(), "a read-only bind of another directory");
+            assert!(
+                clean(&dir).unwrap().is_empty(),
+                "a read-only bind of another directory"
+            );
             mount("none", &dir, "tmpfs", MountFlags::RDONLY, None).unwrap();
             assert!(clean(&dir).unwrap().is_empty(), "a read-only file system");
         });

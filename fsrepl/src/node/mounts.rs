@@ -42,12 +42,22 @@ pub fn list() -> io::Result<Vec<Mount>> {
 /// The mounts in a mountinfo file.
 pub fn read(file: &Path) -> io::Result<Vec<Mount>> {
     let text = std::fs::read(file)?;
-    Ok(text.split(|&byte| byte == b'\n').filter_map(parse).collect())
+    Ok(text
+        .split(|&byte| byte == b'\n')
+        .filter_map(parse)
+        .collect())
 }
 
 /// The same as [`list`], as a failure for operators.
 pub fn listed() -> Result<Vec<Mount>, Failure> {
-    list().map_err(|error| Failure::new(FailureKind::Failed, "cannot read the mount table", error.to_string(), "mount /proc"))
+    list().map_err(|error| {
+        Failure::new(
+            FailureKind::Failed,
+            "cannot read the mount table",
+            error.to_string(),
+            "mount /proc",
+        )
+    })
 }
 
 fn parse(line: &[u8]) -> Option<Mount> {
@@ -57,11 +67,22 @@ fn parse(line: &[u8]) -> Option<Mount> {
     let device = String::from_utf8_lossy(fields.next()?).into_owned();
     let root = unescape(fields.next()?);
     let point = unescape(fields.next()?);
-    let read_only = fields.next()?.split(|&byte| byte == b',').any(|option| option == b"ro");
+    let read_only = fields
+        .next()?
+        .split(|&byte| byte == b',')
+        .any(|option| option == b"ro");
     // Optional fields (propagation) end at a lone dash; the type follows it.
     fields.by_ref().find(|field| *field == b"-")?;
     let kind = String::from_utf8_lossy(fields.next()?).into_owned();
-    Some(Mount { id, parent, device, root, point, read_only, kind })
+    Some(Mount {
+        id,
+        parent,
+        device,
+        root,
+        point,
+        read_only,
+        kind,
+    })
 }
 
 fn number(field: &[u8]) -> Option<u64> {
@@ -100,7 +121,10 @@ pub fn id_of(path: &Path) -> io::Result<u64> {
     let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID)?;
     match StatxFlags::from_bits_retain(found.stx_mask).contains(StatxFlags::MNT_ID) {
         true => Ok(found.stx_mnt_id),
-        false => Err(io::Error::new(io::ErrorKind::Unsupported, "the kernel is older than 5.8")),
+        false => Err(io::Error::new(
+            io::ErrorKind::Unsupported,
+            "the kernel is older than 5.8",
+        )),
     }
 }
 
@@ -108,10 +132,15 @@ pub fn id_of(path: &Path) -> io::Result<u64> {
 /// directory's mount upwards, so mounts hidden elsewhere in the table do not count, and a dead
 /// mount on `dir` is never asked.
 pub fn stack<'a>(mounts: &'a [Mount], dir: &Path) -> io::Result<Vec<&'a Mount>> {
-    let Some(parent) = dir.parent() else { return Ok(Vec::new()) };
+    let Some(parent) = dir.parent() else {
+        return Ok(Vec::new());
+    };
     let mut at = id_of(parent)?;
     let mut stack: Vec<&Mount> = Vec::new();
-    while let Some(next) = mounts.iter().find(|m| m.parent == at && m.point == dir && m.id != at) {
+    while let Some(next) = mounts
+        .iter()
+        .find(|m| m.parent == at && m.point == dir && m.id != at)
+    {
         at = next.id;
         stack.push(next);
     }
@@ -122,14 +151,21 @@ pub fn stack<'a>(mounts: &'a [Mount], dir: &Path) -> io::Result<Vec<&'a Mount>> 
 /// may be the disk itself. What is gone already is as good.
 pub fn detach(dir: &Path, id: u64) -> io::Result<()> {
     match open_exactly(dir, id)? {
-        Some(top) => Ok(rustix::mount::unmount(format!("/proc/self/fd/{}", top.as_raw_fd()), UnmountFlags::DETACH)?),
+        Some(top) => Ok(rustix::mount::unmount(
+            format!("/proc/self/fd/{}", top.as_raw_fd()),
+            UnmountFlags::DETACH,
+        )?),
         None => Ok(()),
     }
 }
 
 /// The root of the mount `id`, if that is what a look-up of `dir` ends in.
 pub fn open_exactly(dir: &Path, id: u64) -> io::Result<Option<OwnedFd>> {
-    let top = rustix::fs::open(dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+    let top = rustix::fs::open(
+        dir,
+        OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?;
     Ok((id_of(Path::new(&format!("/proc/self/fd/{}", top.as_raw_fd())))? == id).then_some(top))
 }
 
@@ -139,7 +175,10 @@ pub fn place(mounts: &[Mount], dir: &Path) -> io::Result<(String, PathBuf)> {
         return Ok((top.device.clone(), top.root.clone()));
     }
     let holder = id_of(dir.parent().unwrap_or(dir))?;
-    let found = mounts.iter().find(|mount| mount.id == holder).and_then(|mount| Some((mount.device.clone(), root_of(mount, dir)?)));
+    let found = mounts
+        .iter()
+        .find(|mount| mount.id == holder)
+        .and_then(|mount| Some((mount.device.clone(), root_of(mount, dir)?)));
     found.ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 
@@ -151,13 +190,21 @@ pub fn shows_same(top: &Mount, beneath: &Mount, dir: &Path) -> bool {
 /// The device of the file system that an engine has mounted on `dir`, if one has.
 pub fn replica_on(dir: &Path) -> Option<String> {
     let mounts = list().ok()?;
-    stack(&mounts, dir).ok()?.last().filter(|top| top.kind == FUSE_KIND).map(|top| top.device.clone())
+    stack(&mounts, dir)
+        .ok()?
+        .last()
+        .filter(|top| top.kind == FUSE_KIND)
+        .map(|top| top.device.clone())
 }
 
 /// Where `dir` lies in the file system that `mount` shows: the `root` a bind of it would have.
 pub fn root_of(mount: &Mount, dir: &Path) -> Option<PathBuf> {
     let below = dir.strip_prefix(&mount.point).ok()?;
-    Some(if below.as_os_str().is_empty() { mount.root.clone() } else { mount.root.join(below) })
+    Some(if below.as_os_str().is_empty() {
+        mount.root.clone()
+    } else {
+        mount.root.join(below)
+    })
 }
 
 /// `dir` without symbolic links, also when a dead FUSE mount lies on it.
@@ -166,10 +213,17 @@ pub fn root_of(mount: &Mount, dir: &Path) -> Option<PathBuf> {
 /// Those of realpath(3), but for what a dead mount on `dir` itself answers.
 pub fn resolve(dir: &Path) -> io::Result<PathBuf> {
     std::fs::canonicalize(dir).or_else(|error| {
-        let gone = matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::EIO | libc::ECONNABORTED));
+        let gone = matches!(
+            error.raw_os_error(),
+            Some(libc::ENOTCONN | libc::EIO | libc::ECONNABORTED)
+        );
         match (gone, dir.parent(), dir.file_name()) {
             (true, Some(parent), Some(name)) => {
-                let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
+                let parent = if parent.as_os_str().is_empty() {
+                    Path::new(".")
+                } else {
+                    parent
+                };
                 Ok(std::fs::canonicalize(parent)?.join(name))
             }
             _ => Err(error),
@@ -183,7 +237,12 @@ pub fn strange_link(dir: &Path) -> Option<PathBuf> {
     let mut at = std::path::absolute(dir).ok()?;
     let mut left = Vec::new();
     // The last parts first; a link's target takes its place.
-    let parts = |path: &Path| path.components().rev().map(|part| part.as_os_str().to_owned()).collect::<Vec<_>>();
+    let parts = |path: &Path| {
+        path.components()
+            .rev()
+            .map(|part| part.as_os_str().to_owned())
+            .collect::<Vec<_>>()
+    };
     left.extend(parts(&at));
     let mut links = 0;
     at.clear();
@@ -201,7 +260,9 @@ pub fn strange_link(dir: &Path) -> Option<PathBuf> {
             continue;
         }
         links += 1;
-        if found.stx_uid != 0 && found.stx_uid != rustix::process::geteuid().as_raw() || links > LINKS {
+        if found.stx_uid != 0 && found.stx_uid != rustix::process::geteuid().as_raw()
+            || links > LINKS
+        {
             return Some(next);
         }
         left.extend(parts(&std::fs::read_link(&next).ok()?));
@@ -227,10 +288,16 @@ mod tests {
 
     #[test]
     fn lines_with_and_without_optional_fields_and_escapes() {
-        let mount = parse(b"36 35 98:0 /mnt1 /a\\040b\\134 ro,noatime shared:1 master:2 - fuse.understudy src rw").unwrap();
+        let mount = parse(
+            b"36 35 98:0 /mnt1 /a\\040b\\134 ro,noatime shared:1 master:2 - fuse.understudy src rw",
+        )
+        .unwrap();
         assert_eq!((mount.id, mount.parent, mount.read_only), (36, 35, true));
         assert_eq!(mount.point, Path::new("/a b\\"));
-        assert_eq!((mount.root.as_path(), mount.kind.as_str()), (Path::new("/mnt1"), "fuse.understudy"));
+        assert_eq!(
+            (mount.root.as_path(), mount.kind.as_str()),
+            (Path::new("/mnt1"), "fuse.understudy")
+        );
         let plain = parse(b"1 0 0:1 / / rw - tmpfs none rw").unwrap();
         assert!(!plain.read_only);
         assert_eq!(parse(b"1 0 0:1"), None);
@@ -247,8 +314,14 @@ mod tests {
     #[test]
     fn the_root_of_a_bind() {
         let mount = parse(b"1 0 0:1 /vol /mnt rw - ext4 none rw").unwrap();
-        assert_eq!(root_of(&mount, Path::new("/mnt/d")).unwrap(), Path::new("/vol/d"));
-        assert_eq!(root_of(&mount, Path::new("/mnt")).unwrap(), Path::new("/vol"));
+        assert_eq!(
+            root_of(&mount, Path::new("/mnt/d")).unwrap(),
+            Path::new("/vol/d")
+        );
+        assert_eq!(
+            root_of(&mount, Path::new("/mnt")).unwrap(),
+            Path::new("/vol")
+        );
         assert_eq!(root_of(&mount, Path::new("/other")), None);
     }
 }

@@ -47,7 +47,9 @@ impl Offline {
     /// Whether the directory holds anything that an application could miss.
     pub fn has_data(&self) -> bool {
         use std::os::unix::ffi::OsStrExt;
-        let Ok(entries) = std::fs::read_dir(self.tree.path()) else { return true };
+        let Ok(entries) = std::fs::read_dir(self.tree.path()) else {
+            return true;
+        };
         let names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
         has_data(names.iter().map(|name| name.as_bytes()))
     }
@@ -58,7 +60,12 @@ impl Offline {
 
     pub(super) fn store(&mut self, change: impl FnOnce(&mut Identity)) -> Result<(), Failure> {
         let Some(present) = &self.identity else {
-            return Err(Failure::new(FailureKind::Refused, "cannot record a change", "the directory is no replica yet", ""));
+            return Err(Failure::new(
+                FailureKind::Refused,
+                "cannot record a change",
+                "the directory is no replica yet",
+                "",
+            ));
         };
         let mut next = present.clone();
         change(&mut next);
@@ -73,10 +80,17 @@ impl Offline {
     /// It is no replica, the change was meant for another session or generation, or the disk does not take it.
     pub fn change(&mut self, change: &Change) -> Result<&Identity, Failure> {
         let Some(present) = &self.identity else {
-            return Err(Failure::new(FailureKind::Refused, "cannot record a change", "the directory is no replica yet", ""));
+            return Err(Failure::new(
+                FailureKind::Refused,
+                "cannot record a change",
+                "the directory is no replica yet",
+                "",
+            ));
         };
         if !change.fits(present) {
-            return Err(super::answers::stale_change("it was meant for another session or generation"));
+            return Err(super::answers::stale_change(
+                "it was meant for another session or generation",
+            ));
         }
         let mut next = present.clone();
         change.apply(&mut next);
@@ -91,7 +105,10 @@ impl Offline {
     /// Something of ours cannot be removed. The application's files are untouched.
     pub fn release(self, state: &Path) -> Result<(), Failure> {
         let failed = |error: Errno| {
-            let what = format!("cannot make {} a plain directory again", self.tree.path().display());
+            let what = format!(
+                "cannot make {} a plain directory again",
+                self.tree.path().display()
+            );
             Failure::new(
                 FailureKind::Failed,
                 what,
@@ -99,7 +116,10 @@ impl Offline {
                 "your files are untouched: say it again, or remove .understudy in it",
             )
         };
-        let root = self.tree.duplicate().map_err(|error| failed(Errno::from_io_error(&error).unwrap_or(Errno::IO)))?;
+        let root = self
+            .tree
+            .duplicate()
+            .map_err(|error| failed(Errno::from_io_error(&error).unwrap_or(Errno::IO)))?;
         let name = CString::new(HIDDEN).expect("a constant without a zero byte");
         let never = AtomicBool::new(false);
         let hidden = copy::directory(root.as_fd(), &name).map_err(failed)?;
@@ -109,7 +129,9 @@ impl Offline {
             }
         }
         Registry::new(state).forget(self.tree.path())?;
-        remove_tree(&root, &name, &never).and_then(|()| fsync(&root)).map_err(failed)
+        remove_tree(&root, &name, &never)
+            .and_then(|()| fsync(&root))
+            .map_err(failed)
     }
 }
 

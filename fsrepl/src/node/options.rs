@@ -98,7 +98,10 @@ pub struct MountOptions {
 impl MountOptions {
     /// The secondary, for sentences.
     pub fn peer(&self) -> Option<String> {
-        self.clustered.as_ref().map(|clustered| clustered.dial.peer()).or_else(|| self.to.map(|to| to.to_string()))
+        self.clustered
+            .as_ref()
+            .map(|clustered| clustered.dial.peer())
+            .or_else(|| self.to.map(|to| to.to_string()))
     }
 }
 

@@ -94,8 +94,17 @@ impl Over {
     pub fn lay(dir: &Path, aside: PathBuf) -> Result<Over, Failure> {
         let lay = || {
             let table = mounts::list()?;
-            let before = mounts::stack(&table, dir)?.iter().map(|mount| mount.id).collect();
-            let over = Over { dir: dir.to_owned(), place: mounts::place(&table, dir)?, before, aside, laid: Mutex::default() };
+            let before = mounts::stack(&table, dir)?
+                .iter()
+                .map(|mount| mount.id)
+                .collect();
+            let over = Over {
+                dir: dir.to_owned(),
+                place: mounts::place(&table, dir)?,
+                before,
+                aside,
+                laid: Mutex::default(),
+            };
             let mut laid = Laid::default();
             over.mend(&mut laid, &mut Mended::default())?;
             *over.laid.lock() = Some(laid);
@@ -107,12 +116,21 @@ impl Over {
     /// The replica, a file system of `device`, is mounted there now, and has to stay.
     pub fn keep_replica(&self, device: &str) -> Result<(), Failure> {
         let keep = || {
-            let mut replica = Replica { device: device.to_owned(), spares: Vec::new() };
+            let mut replica = Replica {
+                device: device.to_owned(),
+                spares: Vec::new(),
+            };
             let table = mounts::list()?;
-            let top = mounts::stack(&table, &self.dir)?.last().filter(|top| top.device == device).map(|top| top.id);
+            let top = mounts::stack(&table, &self.dir)?
+                .last()
+                .filter(|top| top.device == device)
+                .map(|top| top.id);
             let mount = top.map_or(Ok(None), |top| mounts::open_exactly(&self.dir, top))?;
             replica.stock(&mount.ok_or_else(|| io::Error::other("it was unmounted at once"))?)?;
-            let mut laid = Laid { replica: Some(replica), ..Laid::default() };
+            let mut laid = Laid {
+                replica: Some(replica),
+                ..Laid::default()
+            };
             self.mend(&mut laid, &mut Mended::default())?;
             *self.laid.lock() = Some(laid);
             Ok(())
@@ -121,29 +139,39 @@ impl Over {
     }
 
     /// From now on whatever is taken off is put back at once, and `tell` hears of it; an error: it cannot be, and nobody watches any more.
-    pub fn watch(self: &Arc<Over>, tell: impl Fn(Result<Mended, Failure>) + Send + 'static) -> io::Result<()> {
+    pub fn watch(
+        self: &Arc<Over>,
+        tell: impl Fn(Result<Mended, Failure>) + Send + 'static,
+    ) -> io::Result<()> {
         // Of this thread's mounts, which are also those of the one it starts.
         let table = File::open("/proc/thread-self/mountinfo")?;
         let over = self.clone();
-        std::thread::Builder::new().name("mounts".into()).spawn(move || {
-            while let Some(found) = over.check() {
-                match found {
-                    Ok(found) if found == Mended::default() => {}
-                    Ok(found) => tell(Ok(found)),
-                    Err(why) => return tell(Err(failed(&over.dir, &why))),
+        std::thread::Builder::new()
+            .name("mounts".into())
+            .spawn(move || {
+                while let Some(found) = over.check() {
+                    match found {
+                        Ok(found) if found == Mended::default() => {}
+                        Ok(found) => tell(Ok(found)),
+                        Err(why) => return tell(Err(failed(&over.dir, &why))),
+                    }
+                    // Changes since the last look are told at once.
+                    if retry_on_intr(|| poll(&mut [PollFd::new(&table, PollFlags::PRI)], None))
+                        .is_err()
+                    {
+                        std::thread::sleep(QUIET);
+                    }
                 }
-                // Changes since the last look are told at once.
-                if retry_on_intr(|| poll(&mut [PollFd::new(&table, PollFlags::PRI)], None)).is_err() {
-                    std::thread::sleep(QUIET);
-                }
-            }
-        })?;
+            })?;
         Ok(())
     }
 
     /// The engine takes its mounts off by itself now; gives those of the replica that others took off.
     pub fn let_go(&self) -> Vec<u64> {
-        self.laid.lock().take().map_or_else(Vec::new, |laid| laid.lost)
+        self.laid
+            .lock()
+            .take()
+            .map_or_else(Vec::new, |laid| laid.lost)
     }
 
     /// Mends what is amiss; none: that is over.
@@ -155,7 +183,9 @@ impl Over {
                 let mut laid = self.laid.lock();
                 let laid = laid.as_mut()?;
                 // Hundreds of engines hear of every mount on this machine.
-                if self.end().is_ok_and(|end| laid.well == Some(end)) && (laid.replica.is_some() || self.is_read_only()) {
+                if self.end().is_ok_and(|end| laid.well == Some(end))
+                    && (laid.replica.is_some() || self.is_read_only())
+                {
                     return Some(Ok(found));
                 }
                 match self.mend(laid, &mut found) {
@@ -163,15 +193,26 @@ impl Over {
                     Err(why) => why,
                 }
             };
-            let Some(pause) = tries.next() else { return Some(Err(failure)) };
+            let Some(pause) = tries.next() else {
+                return Some(Err(failure));
+            };
             std::thread::sleep(pause);
         }
     }
 
     /// Asks no engine.
     fn end(&self) -> io::Result<LookupEnd> {
-        let at = statx(CWD, &self.dir, AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID | StatxFlags::INO)?;
-        Ok((at.stx_mnt_id, (at.stx_dev_major, at.stx_dev_minor), at.stx_ino))
+        let at = statx(
+            CWD,
+            &self.dir,
+            AtFlags::STATX_DONT_SYNC,
+            StatxFlags::MNT_ID | StatxFlags::INO,
+        )?;
+        Ok((
+            at.stx_mnt_id,
+            (at.stx_dev_major, at.stx_dev_minor),
+            at.stx_ino,
+        ))
     }
 
     fn is_read_only(&self) -> bool {
@@ -184,7 +225,11 @@ impl Over {
             let end = self.end()?;
             let table = mounts::list()?;
             let stack = mounts::stack(&table, &self.dir)?;
-            match self.step(&table, &stack, laid.replica.as_ref().map(|replica| replica.device.as_str())) {
+            match self.step(
+                &table,
+                &stack,
+                laid.replica.as_ref().map(|replica| replica.device.as_str()),
+            ) {
                 MountStep::Nothing => {
                     laid.well = Some(end);
                     return Ok(());
@@ -194,7 +239,8 @@ impl Over {
                     found.cover |= !bare;
                     found.bare |= bare && own;
                     found.elsewhere |= bare && !own;
-                    ReadOnlyCover::put(&self.dir).map_err(|failure| io::Error::other(failure.why))?;
+                    ReadOnlyCover::put(&self.dir)
+                        .map_err(|failure| io::Error::other(failure.why))?;
                 }
                 MountStep::Replica => {
                     found.replica = true;
@@ -202,7 +248,9 @@ impl Over {
                         laid.lost.remove(0);
                     }
                     laid.lost.extend(laid.well.take().map(|(mount, ..)| mount));
-                    laid.replica.as_mut().map_or(Ok(()), |replica| replica.attach(&self.dir))?;
+                    laid.replica
+                        .as_mut()
+                        .map_or(Ok(()), |replica| replica.attach(&self.dir))?;
                 }
                 MountStep::TakeOff(mount) => {
                     found.bare = true;
@@ -220,22 +268,40 @@ impl Over {
     }
 
     fn step(&self, table: &[Mount], stack: &[&Mount], replica: Option<&str>) -> MountStep {
-        let later: Vec<&Mount> = stack.iter().copied().skip_while(|mount| self.before.contains(&mount.id)).collect();
-        let Some((top, beneath)) = later.split_last() else { return MountStep::Cover { bare: true } };
-        let again = |mount: &Mount| table.iter().any(|below| below.id == mount.parent && mounts::shows_same(mount, below, &self.dir));
+        let later: Vec<&Mount> = stack
+            .iter()
+            .copied()
+            .skip_while(|mount| self.before.contains(&mount.id))
+            .collect();
+        let Some((top, beneath)) = later.split_last() else {
+            return MountStep::Cover { bare: true };
+        };
+        let again = |mount: &Mount| {
+            table.iter().any(|below| {
+                below.id == mount.parent && mounts::shows_same(mount, below, &self.dir)
+            })
+        };
         let is_cover = |mount: &Mount| mount.read_only && again(mount);
         let is_replica = |mount: &Mount| replica == Some(&mount.device);
         if is_replica(top) {
             return MountStep::Nothing;
         }
-        match later.iter().rev().take_while(|mount| is_cover(mount)).count() {
+        match later
+            .iter()
+            .rev()
+            .take_while(|mount| is_cover(mount))
+            .count()
+        {
             0 => {}
             COVERS.. if replica.is_some() => return MountStep::Replica,
             COVERS.. => return MountStep::Nothing,
             _ => return MountStep::Cover { bare: false },
         }
         let itself = (&top.device, &top.root) == (&self.place.0, &self.place.1);
-        match beneath.iter().any(|mount| is_cover(mount) || is_replica(mount)) {
+        match beneath
+            .iter()
+            .any(|mount| is_cover(mount) || is_replica(mount))
+        {
             _ if again(top) => MountStep::TakeOff(top.id),
             true if itself => MountStep::TakeOff(top.id),
             false if itself => MountStep::Cover { bare: true },
@@ -245,10 +311,17 @@ impl Over {
 
     /// Gives the mount another place, with all that is mounted in it: it may hold what somebody needs. None: it is gone.
     fn move_aside(&self, mount: u64) -> io::Result<Option<PathBuf>> {
-        let Some(top) = mounts::open_exactly(&self.dir, mount)? else { return Ok(None) };
-        let tree = clone_of(&top, Path::new(""), OpenTreeFlags::AT_EMPTY_PATH | OpenTreeFlags::AT_RECURSIVE)?;
+        let Some(top) = mounts::open_exactly(&self.dir, mount)? else {
+            return Ok(None);
+        };
+        let tree = clone_of(
+            &top,
+            Path::new(""),
+            OpenTreeFlags::AT_EMPTY_PATH | OpenTreeFlags::AT_RECURSIVE,
+        )?;
         drop(top);
-        let places = (1..=ASIDE_MOUNTS).map(|number| PathBuf::from(format!("{}.{number}", self.aside.display())));
+        let places = (1..=ASIDE_MOUNTS)
+            .map(|number| PathBuf::from(format!("{}.{number}", self.aside.display())));
         let free = |place: &PathBuf| {
             // What nothing is mounted on any more.
             let _ = fs::remove_dir(place);
@@ -256,9 +329,17 @@ impl Over {
         };
         let place = places.into_iter().find(free).ok_or_else(|| {
             let near = self.aside.parent().unwrap_or(&self.aside).display();
-            io::Error::other(format!("something else is mounted over it, and there is no room for that in {near}"))
+            io::Error::other(format!(
+                "something else is mounted over it, and there is no room for that in {near}"
+            ))
         })?;
-        move_mount(&tree, "", CWD, &place, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
+        move_mount(
+            &tree,
+            "",
+            CWD,
+            &place,
+            MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
+        )?;
         mounts::detach(&self.dir, mount)?;
         Ok(Some(place))
     }
@@ -267,14 +348,27 @@ impl Over {
 impl Replica {
     fn stock(&mut self, mount: &OwnedFd) -> io::Result<()> {
         while self.spares.len() < SPARE_MOUNTS {
-            self.spares.push(clone_of(mount, Path::new(""), OpenTreeFlags::AT_EMPTY_PATH)?);
+            self.spares.push(clone_of(
+                mount,
+                Path::new(""),
+                OpenTreeFlags::AT_EMPTY_PATH,
+            )?);
         }
         Ok(())
     }
 
     fn attach(&mut self, dir: &Path) -> io::Result<()> {
-        let spare = self.spares.pop().ok_or_else(|| io::Error::other("it was unmounted faster than it could be put back"))?;
-        if let Err(why) = move_mount(&spare, "", CWD, dir, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH) {
+        let spare = self
+            .spares
+            .pop()
+            .ok_or_else(|| io::Error::other("it was unmounted faster than it could be put back"))?;
+        if let Err(why) = move_mount(
+            &spare,
+            "",
+            CWD,
+            dir,
+            MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
+        ) {
             self.spares.push(spare);
             return Err(why.into());
         }
@@ -296,7 +390,9 @@ impl Mended {
             ));
         }
         if self.replica {
-            words.push(format!("Somebody unmounted {dir} while it is replicated. It is mounted again."));
+            words.push(format!(
+                "Somebody unmounted {dir} while it is replicated. It is mounted again."
+            ));
         } else if self.cover || self.bare && !primary {
             words.push(format!("Somebody unmounted {dir}, which only the other node may change. It is read-only again."));
         }
@@ -319,7 +415,10 @@ impl Mended {
 
 fn failed(dir: &Path, why: &io::Error) -> Failure {
     let what = format!("cannot keep {} mounted", dir.display());
-    let cure = format!("look at it with: findmnt {}; a kernel of 5.12 or newer and CAP_SYS_ADMIN are needed", dir.display());
+    let cure = format!(
+        "look at it with: findmnt {}; a kernel of 5.12 or newer and CAP_SYS_ADMIN are needed",
+        dir.display()
+    );
     Failure::new(FailureKind::Failed, what, why.to_string(), cure)
 }
 
@@ -346,8 +445,20 @@ impl ReadOnlyCover {
         let attempt = || -> io::Result<ReadOnlyCover> {
             let dir = std::fs::canonicalize(dir)?;
             let cover = clone_mount(&dir)?;
-            mount_attributes(cover.as_fd(), MountAttributes { read_only: true, private: true })?;
-            move_mount(&cover, "", CWD, &dir, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
+            mount_attributes(
+                cover.as_fd(),
+                MountAttributes {
+                    read_only: true,
+                    private: true,
+                },
+            )?;
+            move_mount(
+                &cover,
+                "",
+                CWD,
+                &dir,
+                MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
+            )?;
             let id = mounts::id_of(&dir)?;
             Ok(ReadOnlyCover { dir, id })
         };
@@ -362,7 +473,13 @@ impl ReadOnlyCover {
     pub fn remove_all(dir: &Path) -> Result<Vec<Holder>, Failure> {
         let mut readers = Vec::new();
         while let Some(id) = mount::cover_on(dir)? {
-            readers.extend(ReadOnlyCover { dir: dir.to_owned(), id }.remove()?);
+            readers.extend(
+                ReadOnlyCover {
+                    dir: dir.to_owned(),
+                    id,
+                }
+                .remove()?,
+            );
         }
         Ok(readers)
     }
@@ -378,7 +495,8 @@ impl ReadOnlyCover {
             Err(rustix::io::Errno::BUSY) => {
                 let readers = holders(&self.dir);
                 // That took a while, and the cover may be gone meanwhile.
-                mounts::detach(&self.dir, self.id).map_err(|error| self.failure(&error.to_string()))?;
+                mounts::detach(&self.dir, self.id)
+                    .map_err(|error| self.failure(&error.to_string()))?;
                 Ok(readers)
             }
             Err(error) => Err(self.failure(&error.to_string())),
@@ -387,7 +505,12 @@ impl ReadOnlyCover {
 
     fn failure(&self, why: &str) -> Failure {
         let what = format!("cannot take the read-only cover off {}", self.dir.display());
-        Failure::new(FailureKind::Failed, what, why, format!("look at it with: findmnt {}", self.dir.display()))
+        Failure::new(
+            FailureKind::Failed,
+            what,
+            why,
+            format!("look at it with: findmnt {}", self.dir.display()),
+        )
     }
 }
 
@@ -408,7 +531,8 @@ mod tests {
     }
 
     fn is_refused(dir: &Path) -> bool {
-        fs::write(dir.join("new"), "x").is_err_and(|why| why.kind() == io::ErrorKind::ReadOnlyFilesystem)
+        fs::write(dir.join("new"), "x")
+            .is_err_and(|why| why.kind() == io::ErrorKind::ReadOnlyFilesystem)
     }
 
     /// In a namespace of its own: a directory with a file, covered.
@@ -431,7 +555,13 @@ mod tests {
             for _ in 0..3 {
                 off(dir);
                 assert!(is_refused(dir));
-                assert_eq!(over.check().unwrap().unwrap(), Mended { cover: true, ..Mended::default() });
+                assert_eq!(
+                    over.check().unwrap().unwrap(),
+                    Mended {
+                        cover: true,
+                        ..Mended::default()
+                    }
+                );
             }
             off(dir);
             off(dir);
@@ -456,7 +586,13 @@ mod tests {
             for _ in 0..5 {
                 off(dir);
                 assert!(is_refused(dir));
-                assert_eq!(over.check().unwrap().unwrap(), Mended { replica: true, ..Mended::default() });
+                assert_eq!(
+                    over.check().unwrap().unwrap(),
+                    Mended {
+                        replica: true,
+                        ..Mended::default()
+                    }
+                );
                 assert_eq!(mounts::replica_on(dir).as_ref(), Some(&device));
             }
             // Nothing of ours keeps the engine's last mount.
@@ -474,10 +610,19 @@ mod tests {
             mount("none", dir, "tmpfs", MountFlags::empty(), None).unwrap();
             fs::write(dir.join("theirs"), "x").unwrap();
             let found = over.check().unwrap().unwrap();
-            let [(kind, place)] = &found.aside[..] else { panic!("{found:?}") };
-            assert_eq!((kind.as_str(), fs::read(place.join("theirs")).unwrap()), ("tmpfs", b"x".to_vec()));
+            let [(kind, place)] = &found.aside[..] else {
+                panic!("{found:?}")
+            };
+            assert_eq!(
+                (kind.as_str(), fs::read(place.join("theirs")).unwrap()),
+                ("tmpfs", b"x".to_vec())
+            );
             assert!(is_refused(dir) && dir.join("file").exists());
-            assert!(found.words(dir, false).contains("meanwhile is there, and on no other node"));
+            assert!(
+                found
+                    .words(dir, false)
+                    .contains("meanwhile is there, and on no other node")
+            );
         });
     }
 
@@ -501,7 +646,8 @@ mod tests {
             let over = Over::lay(&dir, dir.join("aside")).unwrap();
             let (told, heard) = mpsc::channel();
             let over = Arc::new(over);
-            over.watch(move |found| told.send(found.unwrap()).unwrap()).unwrap();
+            over.watch(move |found| told.send(found.unwrap()).unwrap())
+                .unwrap();
             off(&dir);
             assert!(heard.recv().unwrap().cover);
             over.let_go();
@@ -520,7 +666,13 @@ mod tests {
             let cover = ReadOnlyCover::put(temp.path()).unwrap();
             let refused = fs::write(temp.path().join("new"), "").unwrap_err();
             assert_eq!(refused.kind(), io::ErrorKind::ReadOnlyFilesystem);
-            openat(&tree, "mine", OFlags::CREATE | OFlags::WRONLY, Mode::from_raw_mode(0o600)).unwrap();
+            openat(
+                &tree,
+                "mine",
+                OFlags::CREATE | OFlags::WRONLY,
+                Mode::from_raw_mode(0o600),
+            )
+            .unwrap();
             assert!(temp.path().join("mine").exists());
             assert_eq!(fs::read(temp.path().join("old")).unwrap(), b"x");
             assert_eq!(cover.remove().unwrap(), []);
@@ -533,13 +685,20 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         in_private_mounts(|| {
             let cover = ReadOnlyCover::put(temp.path()).unwrap();
-            let mut reader = Command::new("cat").current_dir(temp.path()).stdin(std::process::Stdio::piped()).spawn().unwrap();
+            let mut reader = Command::new("cat")
+                .current_dir(temp.path())
+                .stdin(std::process::Stdio::piped())
+                .spawn()
+                .unwrap();
             let readers = cover.remove();
             reader.kill().unwrap();
             reader.wait().unwrap();
             let readers = readers.unwrap();
             assert_eq!(readers.len(), 1);
-            assert_eq!(readers[0].how, HeldBy::WorkingDirectory(fs::canonicalize(temp.path()).unwrap()));
+            assert_eq!(
+                readers[0].how,
+                HeldBy::WorkingDirectory(fs::canonicalize(temp.path()).unwrap())
+            );
             fs::write(temp.path().join("new"), "").unwrap();
         });
     }
@@ -549,7 +708,14 @@ mod tests {
     fn who_comes_second_takes_nothing_off() {
         let temp = tempfile::tempdir().unwrap();
         in_private_mounts(|| {
-            rustix::mount::mount("none", temp.path(), "tmpfs", rustix::mount::MountFlags::empty(), None).unwrap();
+            rustix::mount::mount(
+                "none",
+                temp.path(),
+                "tmpfs",
+                rustix::mount::MountFlags::empty(),
+                None,
+            )
+            .unwrap();
             fs::write(temp.path().join("data"), "x").unwrap();
             let cover = ReadOnlyCover::put(temp.path()).unwrap();
             for _ in 0..2 {
@@ -565,7 +731,14 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         in_private_mounts(|| {
             let cover = ReadOnlyCover::put(temp.path()).unwrap();
-            rustix::mount::mount("none", temp.path(), "tmpfs", rustix::mount::MountFlags::empty(), None).unwrap();
+            rustix::mount::mount(
+                "none",
+                temp.path(),
+                "tmpfs",
+                rustix::mount::MountFlags::empty(),
+                None,
+            )
+            .unwrap();
             assert!(cover.remove().is_err());
             fs::write(temp.path().join("theirs"), "").unwrap();
         });

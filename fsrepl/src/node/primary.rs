@@ -43,20 +43,37 @@ pub fn run(options: MountOptions, report: Reporter) -> Outcome {
     replicate(&options, &tree, &stop, report)
 }
 
-fn passthrough(options: &MountOptions, tree: &PrivateTree, stop: &StopSignal, report: &Reporter) -> Outcome {
+fn passthrough(
+    options: &MountOptions,
+    tree: &PrivateTree,
+    stop: &StopSignal,
+    report: &Reporter,
+) -> Outcome {
     let volume = Arc::new(volume(options, tree, None)?);
-    let mut mounted =
-        fuse::mount(volume.clone(), tree.path(), options.fuse_transport, options.idmap).map_err(|why| failed(&options.dir, why))?;
+    let mut mounted = fuse::mount(
+        volume.clone(),
+        tree.path(),
+        options.fuse_transport,
+        options.idmap,
+    )
+    .map_err(|why| failed(&options.dir, why))?;
     report(EngineEvent::Ready);
     while stop.wait(LAZY_TIMES).is_none() && !mounted.is_over() {
-        volume.objects.write_old_times(LAZY_TIMES.as_millis() as u64);
+        volume
+            .objects
+            .write_old_times(LAZY_TIMES.as_millis() as u64);
     }
     let cut = unmount(&mut mounted, tree.path(), &[], stop, report)?;
     volume.objects.write_old_times(0);
     cut.map_or(Ok(()), Err)
 }
 
-fn replicate(options: &MountOptions, tree: &PrivateTree, stop: &StopSignal, report: Reporter) -> Outcome {
+fn replicate(
+    options: &MountOptions,
+    tree: &PrivateTree,
+    stop: &StopSignal,
+    report: Reporter,
+) -> Outcome {
     let registry = Registry::new(&options.places.state);
     let found = Identity::load(tree)?;
     registry.check(tree.path(), found.as_ref().map(|identity| identity.set))?;
@@ -69,7 +86,11 @@ fn replicate(options: &MountOptions, tree: &PrivateTree, stop: &StopSignal, repo
         );
     }
     let (loss_sender, losses) = bounded(16);
-    let write_order = options.clustered.as_ref().map(|clustered| clustered.write_order.clone()).unwrap_or_default();
+    let write_order = options
+        .clustered
+        .as_ref()
+        .map(|clustered| clustered.write_order.clone())
+        .unwrap_or_default();
     let primary = Arc::new(Primary::new(options.ack, write_order, loss_sender));
     let hidden = open_hidden(tree)?;
     // It leads with the data as it is.
@@ -78,7 +99,10 @@ fn replicate(options: &MountOptions, tree: &PrivateTree, stop: &StopSignal, repo
     let (activity_log, born) = open_journal(&hidden).map_err(|why| failed(&options.dir, why))?;
     let activity_log = Arc::new(activity_log);
     let mut volume = volume(options, tree, Some(&hidden))?;
-    volume.objects.settle(&hidden).map_err(|why| failed(&options.dir, why))?;
+    volume
+        .objects
+        .settle(&hidden)
+        .map_err(|why| failed(&options.dir, why))?;
     // Ids are never given twice: marks of an earlier run, and handles that clients of file servers hold, speak of the objects of
     // that run. Which ones it gave last, here or on the other node, a crash may have taken with it.
     let next = volume.objects.table.birth_floor().0.max(born.0 + 1);
@@ -102,7 +126,10 @@ fn replicate(options: &MountOptions, tree: &PrivateTree, stop: &StopSignal, repo
         activity_log,
         root: tree.duplicate().map_err(|why| failed(&options.dir, why))?,
         identity: Mutex::new(identity),
-        arbiter: options.clustered.as_ref().map_or_else(|| Arc::new(AlwaysConsents) as _, |clustered| clustered.arbiter.clone()),
+        arbiter: options.clustered.as_ref().map_or_else(
+            || Arc::new(AlwaysConsents) as _,
+            |clustered| clustered.arbiter.clone(),
+        ),
         holding: Mutex::new(None),
         renewing: Mutex::new(None),
         fenced: AtomicBool::new(false),
@@ -119,19 +146,28 @@ fn replicate(options: &MountOptions, tree: &PrivateTree, stop: &StopSignal, repo
         bulk: Mutex::default(),
         verify: Default::default(),
     });
-    shared.store_identity(|identity| (identity.role, identity.flushed_ahead) = (Role::Primary, options.ack == Ack::Async))?;
+    shared.store_identity(|identity| {
+        (identity.role, identity.flushed_ahead) = (Role::Primary, options.ack == Ack::Async)
+    })?;
     registry.remember(&options.name, tree.path(), shared.identity.lock().set)?;
     let answering = shared.clone();
-    let control = control::Control::start(&options.places.run, &options.name, move |request| answers::primary(&answering, request))?;
+    let control = control::Control::start(&options.places.run, &options.name, move |request| {
+        answers::primary(&answering, request)
+    })?;
     if let Some(span) = span {
         let looking = shared.clone();
         let look = move || look_underneath(&looking, span);
-        if let Err(why) = std::thread::Builder::new().name("underneath".into()).spawn(look) {
+        if let Err(why) = std::thread::Builder::new()
+            .name("underneath".into())
+            .spawn(look)
+        {
             tracing::warn!(%why, "nobody looks for changes made while nothing was mounted");
         }
     }
     let outcome = serve(&shared, tree, stop, &report, losses);
-    let noted = outcome.as_ref().map_or(Ok(()), |()| underneath::note_stop(&hidden));
+    let noted = outcome
+        .as_ref()
+        .map_or(Ok(()), |()| underneath::note_stop(&hidden));
     // What is changed from here on is found at the next start.
     if let Err(why) = ReadOnlyCover::remove_all(tree.path()) {
         tracing::warn!(%why, "the directory stays read-only until the next start");
@@ -156,10 +192,18 @@ fn look_underneath(shared: &Arc<Shared>, span: underneath::Span) {
     match found {
         Ok(found) if found.changed > 0 => {
             tracing::warn!(changed = found.changed, paths = ?found.paths, "changed while nothing was mounted: brought to the secondary now");
-            shared.primary.drop_peer("the directory was changed while nothing was mounted", "changed_underneath");
+            shared.primary.drop_peer(
+                "the directory was changed while nothing was mounted",
+                "changed_underneath",
+            );
         }
-        Ok(found) => tracing::debug!(seen = found.seen, "nothing was changed while nothing was mounted"),
-        Err(why) => tracing::warn!(%why, "the look for changes made while nothing was mounted ended early"),
+        Ok(found) => tracing::debug!(
+            seen = found.seen,
+            "nothing was changed while nothing was mounted"
+        ),
+        Err(why) => {
+            tracing::warn!(%why, "the look for changes made while nothing was mounted ended early")
+        }
     }
 }
 
@@ -173,18 +217,30 @@ fn may_lead(options: &MountOptions, found: Option<Identity>) -> Result<Identity,
     };
     // Outdated data that nothing newer followed may lead again; the cluster knows. Half a copy takes an operator's word.
     if begin.is_some_and(|begin| begin.accepted || identity.data == Data::Outdated) {
-        return Ok(Identity { data: Data::Uptodate, ..identity });
+        return Ok(Identity {
+            data: Data::Uptodate,
+            ..identity
+        });
     }
     let refused = |why: &str| {
         let cure = format!(
             "let the node with the whole data send; to go on with what is here and lose the rest, remove {}/.understudy first",
             options.dir.display()
         );
-        Err(Failure::new(FailureKind::Refused, format!("cannot serve {}", options.dir.display()), why, cure))
+        Err(Failure::new(
+            FailureKind::Refused,
+            format!("cannot serve {}", options.dir.display()),
+            why,
+            cure,
+        ))
     };
     match (identity.data, identity.current.is_nil()) {
-        (Data::Inconsistent, _) | (_, true) => refused("a resync of this copy was not finished: it is neither old nor new"),
-        (Data::Outdated, false) => refused("this copy is outdated: the other node went on without it"),
+        (Data::Inconsistent, _) | (_, true) => {
+            refused("a resync of this copy was not finished: it is neither old nor new")
+        }
+        (Data::Outdated, false) => {
+            refused("this copy is outdated: the other node went on without it")
+        }
         (Data::Uptodate, false) => Ok(identity),
     }
 }
@@ -193,7 +249,10 @@ fn may_lead(options: &MountOptions, found: Option<Identity>) -> Result<Identity,
 fn open_journal(hidden: &rustix::fd::OwnedFd) -> std::io::Result<(ActivityLog, ObjectId)> {
     let (activity_log, recovered) = ActivityLog::open(hidden, activity_log::Limits::default())?;
     if let Some(lost) = recovered.full_compare_reason {
-        tracing::info!(?lost, "no change tracking from before: the first sync compares everything");
+        tracing::info!(
+            ?lost,
+            "no change tracking from before: the first sync compares everything"
+        );
     }
     Ok((activity_log, recovered.birth_floor))
 }
@@ -206,15 +265,21 @@ fn serve(
     losses: crossbeam::channel::Receiver<crate::replica::primary::Lost>,
 ) -> Outcome {
     let options = &shared.options;
-    let _low_latency =
-        if options.low_latency { LowLatency::hold().map_err(|why| tracing::warn!(%why, "cannot hold low latency")).ok() } else { None };
+    let _low_latency = if options.low_latency {
+        LowLatency::hold()
+            .map_err(|why| tracing::warn!(%why, "cannot hold low latency"))
+            .ok()
+    } else {
+        None
+    };
     let (first_sender, first) = bounded(1);
     match &options.clustered {
         Some(clustered) => shared.begin(&clustered.begin)?,
         None if options.alone => shared.go_alone("started alone, as asked", "started_alone")?,
         None => {}
     }
-    let supervisor = supervise::start(shared.clone(), losses, first_sender, stop.sender()).map_err(|why| failed(&options.dir, why))?;
+    let supervisor = supervise::start(shared.clone(), losses, first_sender, stop.sender())
+        .map_err(|why| failed(&options.dir, why))?;
     if !options.alone && options.clustered.is_none() {
         // The application may start as soon as the secondary has agreed to follow.
         loop {
@@ -251,7 +316,13 @@ fn serve(
                 shared.fence();
             }
             None if fatal.is_none() && mounted.is_over() => {
-                shared.give_up(failed(&options.dir, "the kernel's connection to this engine was ended"), &stop.sender());
+                shared.give_up(
+                    failed(
+                        &options.dir,
+                        "the kernel's connection to this engine was ended",
+                    ),
+                    &stop.sender(),
+                );
             }
             None => {}
         }
@@ -260,7 +331,9 @@ fn serve(
     let fenced = shared.fenced.load(SeqCst);
     let settled = !fenced && shared.primary.settle(LEAVE_TIMEOUT);
     if !fenced && !settled {
-        tracing::error!("the secondary may lack the last changes that were answered ahead of it: it was lost while this node was leaving");
+        tracing::error!(
+            "the secondary may lack the last changes that were answered ahead of it: it was lost while this node was leaving"
+        );
     }
     let lost = over.let_go();
     let unmounted = unmount(&mut mounted, tree.path(), &lost, stop, report);
@@ -274,25 +347,39 @@ fn serve(
         Some(cut) if options.clustered.is_none() => Err(cut),
         // All that was acknowledged is on both nodes: for a cluster this is an end in order.
         cut => {
-            cut.into_iter().for_each(|cut| report(EngineEvent::Notice(cut.to_string())));
+            cut.into_iter()
+                .for_each(|cut| report(EngineEvent::Notice(cut.to_string())));
             Ok(())
         }
     }
 }
 
 /// Lays the replica over the directory, which cannot be written to beneath it, and has it put back whenever somebody takes it off.
-fn mount(shared: &Arc<Shared>, tree: &PrivateTree, stop: &StopSignal) -> Result<(Mounted, Arc<Over>), Failure> {
+fn mount(
+    shared: &Arc<Shared>,
+    tree: &PrivateTree,
+    stop: &StopSignal,
+) -> Result<(Mounted, Arc<Over>), Failure> {
     let (options, dir) = (&shared.options, tree.path().to_owned());
     let failed = |why: std::io::Error| failed(&options.dir, why);
     let over = Arc::new(Over::lay(&dir, options.places.aside(&options.name))?);
-    let mounted = fuse::mount(shared.volume.clone(), &dir, options.fuse_transport, options.idmap).map_err(failed)?;
+    let mounted = fuse::mount(
+        shared.volume.clone(),
+        &dir,
+        options.fuse_transport,
+        options.idmap,
+    )
+    .map_err(failed)?;
     over.keep_replica(mounted.device())?;
     let (telling, looking, wake) = (shared.clone(), shared.clone(), stop.sender());
     let hidden = open_hidden(tree)?;
-    let bare = underneath::on_demand(hidden, move |span| look_underneath(&looking, span)).map_err(failed)?;
+    let bare = underneath::on_demand(hidden, move |span| look_underneath(&looking, span))
+        .map_err(failed)?;
     let tell = move |found: Result<Mended, Failure>| match found {
         Ok(found) => {
-            telling.status.tell(found.words(&dir, true), "mount_put_back");
+            telling
+                .status
+                .tell(found.words(&dir, true), "mount_put_back");
             if found.bare {
                 // One that is asked for already begins later than this.
                 let _ = bare.try_send(Instant::now());
@@ -318,7 +405,11 @@ fn leave(shared: &Arc<Shared>, settled: bool) -> Outcome {
     let still = shared.primary.mode() == Mode::Mirror;
     here.map_err(|why| failed(&shared.options.dir, why))?;
     let (highest, _) = shared.primary.progress();
-    let (stable, floor) = if mirrored && still && matches!(there, Ok(Ok(()))) { (highest, birth) } else { (0, table.floor()) };
+    let (stable, floor) = if mirrored && still && matches!(there, Ok(Ok(()))) {
+        (highest, birth)
+    } else {
+        (0, table.floor())
+    };
     let stable = match table.commit(floor) {
         Ok(()) => stable,
         Err(why) => {
@@ -328,7 +419,11 @@ fn leave(shared: &Arc<Shared>, settled: bool) -> Outcome {
         }
     };
     // Flushed changes that may be here only are kept aside when this node follows again, as after a crash.
-    shared.store_identity(|identity| identity.in_sync_open &= identity.flushed_ahead && !settled)?;
+    shared
+        .store_identity(|identity| identity.in_sync_open &= identity.flushed_ahead && !settled)?;
     super::faults::point("left-before-journal");
-    shared.activity_log.close_clean(stable, birth).map_err(|why| failed(&shared.options.dir, why))
+    shared
+        .activity_log
+        .close_clean(stable, birth)
+        .map_err(|why| failed(&shared.options.dir, why))
 }

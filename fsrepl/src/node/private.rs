@@ -23,8 +23,15 @@ impl PrivateTree {
     /// Clones what is seen at `dir` now: clean stale mounts first, cover the directory afterwards.
     pub fn open(dir: &Path) -> Result<PrivateTree, Failure> {
         if let Some(link) = mounts::strange_link(dir) {
-            let why = format!("{} is a link that root has not made: whoever did would choose where root writes", link.display());
-            return Err(refused(dir, why, "name the directory itself, or make the link as root"));
+            let why = format!(
+                "{} is a link that root has not made: whoever did would choose where root writes",
+                link.display()
+            );
+            return Err(refused(
+                dir,
+                why,
+                "name the directory itself, or make the link as root",
+            ));
         }
         let path = std::fs::canonicalize(dir).map_err(|error| unusable(dir, &error))?;
         let kind = std::fs::metadata(&path).map_err(|error| unusable(dir, &error))?;
@@ -32,14 +39,27 @@ impl PrivateTree {
             return Err(refused(dir, "it is not a directory", "name a directory"));
         }
         if path == Path::new("/") {
-            return Err(refused(dir, "it is the root of the system", "name a directory below it"));
+            return Err(refused(
+                dir,
+                "it is the root of the system",
+                "name a directory below it",
+            ));
         }
         refuse_mounts_inside(dir, &path)?;
         let (mount, root) = clone_and_open(&path).map_err(|error| {
             let cure = "a kernel of 5.12 or newer and CAP_SYS_ADMIN are needed";
-            Failure::new(FailureKind::Failed, opening(dir), format!("a private mount was refused ({error})"), cure)
+            Failure::new(
+                FailureKind::Failed,
+                opening(dir),
+                format!("a private mount was refused ({error})"),
+                cure,
+            )
         })?;
-        Ok(PrivateTree { root, _mount: mount, path })
+        Ok(PrivateTree {
+            root,
+            _mount: mount,
+            path,
+        })
     }
 
     /// The directory as the operator's tools see it: absolute, without symbolic links.
@@ -79,19 +99,31 @@ pub(super) fn clone_mount(path: &Path) -> io::Result<OwnedFd> {
 pub(super) fn clone_of(at: impl AsFd, path: &Path, more: OpenTreeFlags) -> io::Result<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
     let root = open_tree(at, path, flags | more)?;
-    mount_attributes(root.as_fd(), MountAttributes { private: true, ..Default::default() })?;
+    mount_attributes(
+        root.as_fd(),
+        MountAttributes {
+            private: true,
+            ..Default::default()
+        },
+    )?;
     Ok(root)
 }
 
 fn refuse_mounts_inside(dir: &Path, path: &Path) -> Result<(), Failure> {
     let mounts = mounts::listed()?;
     let holder = mounts::id_of(path).map_err(|error| unusable(dir, &error))?;
-    let inside = mounts.iter().find(|m| m.parent == holder && m.point != path && m.point.starts_with(path));
+    let inside = mounts
+        .iter()
+        .find(|m| m.parent == holder && m.point != path && m.point.starts_with(path));
     match inside {
         None => Ok(()),
         Some(mount) => Err(refused(
             dir,
-            format!("another file system ({}) is mounted inside it at {}", mount.kind, mount.point.display()),
+            format!(
+                "another file system ({}) is mounted inside it at {}",
+                mount.kind,
+                mount.point.display()
+            ),
             "unmount that one, or replicate it as a directory of its own",
         )),
     }
@@ -107,8 +139,16 @@ fn refused(dir: &Path, why: impl Into<String>, cure: &str) -> Failure {
 
 fn unusable(dir: &Path, error: &io::Error) -> Failure {
     match error.kind() {
-        io::ErrorKind::NotFound => refused(dir, "it does not exist", "create it, or mount the disk it is on"),
-        io::ErrorKind::NotADirectory => refused(dir, "part of the path is not a directory", "name a directory"),
+        io::ErrorKind::NotFound => refused(
+            dir,
+            "it does not exist",
+            "create it, or mount the disk it is on",
+        ),
+        io::ErrorKind::NotADirectory => refused(
+            dir,
+            "part of the path is not a directory",
+            "name a directory",
+        ),
         _ => refused(dir, error.to_string(), "make it accessible to root"),
     }
 }
@@ -125,7 +165,12 @@ mod tests {
     }
 
     fn create(tree: &PrivateTree, name: &str) -> rustix::io::Result<OwnedFd> {
-        openat(tree, name, OFlags::CREATE | OFlags::WRONLY, Mode::from_raw_mode(0o600))
+        openat(
+            tree,
+            name,
+            OFlags::CREATE | OFlags::WRONLY,
+            Mode::from_raw_mode(0o600),
+        )
     }
 
     #[test]
@@ -177,7 +222,12 @@ mod tests {
         let dir = temp.path().join("15/data");
         assert_eq!(mounts::strange_link(&dir), None);
         std::os::unix::fs::lchown(temp.path().join("15"), Some(65_534), None).unwrap();
-        assert!(PrivateTree::open(&dir).unwrap_err().to_string().contains("a link that root has not made"));
+        assert!(
+            PrivateTree::open(&dir)
+                .unwrap_err()
+                .to_string()
+                .contains("a link that root has not made")
+        );
     }
 
     #[test]
@@ -185,7 +235,10 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let file = temp.path().join("file");
         fs::write(&file, "").unwrap();
-        for (path, why) in [(&file, "not a directory"), (&temp.path().join("none"), "does not exist")] {
+        for (path, why) in [
+            (&file, "not a directory"),
+            (&temp.path().join("none"), "does not exist"),
+        ] {
             let failure = PrivateTree::open(path).unwrap_err();
             assert_eq!(failure.kind, FailureKind::Refused);
             assert!(failure.why.contains(why), "{failure}");

@@ -14,10 +14,19 @@ use std::io::{self, Write};
 type Missing = (&'static str, &'static str);
 
 const CAPABILITIES: [(CapabilitySet, Missing); 2] = [
-    (CapabilitySet::SYS_ADMIN, ("CAP_SYS_ADMIN is missing (mounting)", "run as root, in a container with --cap-add SYS_ADMIN")),
+    (
+        CapabilitySet::SYS_ADMIN,
+        (
+            "CAP_SYS_ADMIN is missing (mounting)",
+            "run as root, in a container with --cap-add SYS_ADMIN",
+        ),
+    ),
     (
         CapabilitySet::DAC_READ_SEARCH,
-        ("CAP_DAC_READ_SEARCH is missing (opening files by handle)", "run as root, in a container with --cap-add DAC_READ_SEARCH"),
+        (
+            "CAP_DAC_READ_SEARCH is missing (opening files by handle)",
+            "run as root, in a container with --cap-add DAC_READ_SEARCH",
+        ),
     ),
 ];
 
@@ -26,7 +35,15 @@ const CAPABILITIES: [(CapabilitySet, Missing); 2] = [
 pub fn check(mounts: bool) -> Result<(), Failure> {
     let effective = capabilities(None).map_or(CapabilitySet::empty(), |sets| sets.effective);
     let root = rustix::process::geteuid().is_root();
-    let device = if mounts { File::options().read(true).write(true).open("/dev/fuse").map(drop) } else { Ok(()) };
+    let device = if mounts {
+        File::options()
+            .read(true)
+            .write(true)
+            .open("/dev/fuse")
+            .map(drop)
+    } else {
+        Ok(())
+    };
     verdict(root, effective, device)
 }
 
@@ -35,11 +52,22 @@ fn verdict(root: bool, effective: CapabilitySet, device: io::Result<()>) -> Resu
     if !root {
         missing.push(("it does not run as root", "run it as root"));
     }
-    missing.extend(CAPABILITIES.iter().filter(|(needed, _)| !effective.contains(*needed)).map(|(_, words)| *words));
+    missing.extend(
+        CAPABILITIES
+            .iter()
+            .filter(|(needed, _)| !effective.contains(*needed))
+            .map(|(_, words)| *words),
+    );
     if let Err(error) = device {
         missing.push(match error.kind() {
-            io::ErrorKind::NotFound => ("/dev/fuse is missing", "modprobe fuse, in a container --device /dev/fuse"),
-            io::ErrorKind::PermissionDenied => ("/dev/fuse may not be opened", "in a container: --device /dev/fuse"),
+            io::ErrorKind::NotFound => (
+                "/dev/fuse is missing",
+                "modprobe fuse, in a container --device /dev/fuse",
+            ),
+            io::ErrorKind::PermissionDenied => (
+                "/dev/fuse may not be opened",
+                "in a container: --device /dev/fuse",
+            ),
             _ => ("/dev/fuse does not work", "modprobe fuse"),
         });
     }
@@ -48,7 +76,12 @@ fn verdict(root: bool, effective: CapabilitySet, device: io::Result<()>) -> Resu
     }
     let (whys, mut cures): (Vec<_>, Vec<_>) = missing.into_iter().unzip();
     cures.dedup();
-    Err(Failure::new(FailureKind::Failed, "cannot start", whys.join(", "), cures.join("; ")))
+    Err(Failure::new(
+        FailureKind::Failed,
+        "cannot start",
+        whys.join(", "),
+        cures.join("; "),
+    ))
 }
 
 /// Guards this process: enough descriptors, progress while memory is short, the last to be
@@ -57,11 +90,17 @@ fn verdict(root: bool, effective: CapabilitySet, device: io::Result<()>) -> Resu
 pub fn protect() {
     attempt("raise the limit of open files", raise_descriptors());
     // Otherwise an allocation here may wait for write-back that waits for this process.
-    attempt("become an I/O flusher", configure_io_flusher_behavior(true).map_err(Into::into));
+    attempt(
+        "become an I/O flusher",
+        configure_io_flusher_behavior(true).map_err(Into::into),
+    );
     // On fault: what was never touched (thread stacks, large buffers) is not paged in for nothing.
     let lock = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
     attempt("lock memory", mlockall(lock).map_err(Into::into));
-    attempt("be spared by the OOM killer", fs::write("/proc/self/oom_score_adj", "-1000"));
+    attempt(
+        "be spared by the OOM killer",
+        fs::write("/proc/self/oom_score_adj", "-1000"),
+    );
 }
 
 fn attempt(what: &str, outcome: io::Result<()>) {
@@ -72,8 +111,18 @@ fn attempt(what: &str, outcome: io::Result<()>) {
 
 /// To the kernel's maximum where allowed, else to the hard limit.
 fn raise_descriptors() -> io::Result<()> {
-    let set = |limit| setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit });
-    let most = fs::read_to_string("/proc/sys/fs/nr_open").ok().and_then(|text| text.trim().parse().ok());
+    let set = |limit| {
+        setrlimit(
+            Resource::Nofile,
+            Rlimit {
+                current: limit,
+                maximum: limit,
+            },
+        )
+    };
+    let most = fs::read_to_string("/proc/sys/fs/nr_open")
+        .ok()
+        .and_then(|text| text.trim().parse().ok());
     if most.is_some() && set(most).is_ok() {
         return Ok(());
     }
@@ -118,9 +167,15 @@ mod tests {
         let words = |root, set, device| verdict(root, set, device).unwrap_err().to_string();
         assert!(words(false, all, Ok(())).contains("root"));
         let both = words(true, CapabilitySet::empty(), Ok(()));
-        assert!(both.contains("CAP_SYS_ADMIN") && both.contains("CAP_DAC_READ_SEARCH"), "{both}");
+        assert!(
+            both.contains("CAP_SYS_ADMIN") && both.contains("CAP_DAC_READ_SEARCH"),
+            "{both}"
+        );
         let device = words(true, all, Err(io::ErrorKind::NotFound.into()));
-        assert!(device.contains("/dev/fuse") && device.contains("modprobe") && !device.contains('\n'), "{device}");
+        assert!(
+            device.contains("/dev/fuse") && device.contains("modprobe") && !device.contains('\n'),
+            "{device}"
+        );
     }
 
     #[test]
@@ -130,7 +185,12 @@ mod tests {
 
     #[test]
     fn dropping_the_capability_reaches_later_threads_and_no_others() {
-        let has = || capabilities(None).unwrap().effective.contains(CapabilitySet::SYS_RESOURCE);
+        let has = || {
+            capabilities(None)
+                .unwrap()
+                .effective
+                .contains(CapabilitySet::SYS_RESOURCE)
+        };
         let before = has();
         let after = std::thread::spawn(move || {
             drop_sys_resource().unwrap();
@@ -146,9 +206,18 @@ mod tests {
         const INSIDE: &str = "UNDERSTUDY_TEST_PROTECT";
         if std::env::var_os(INSIDE).is_some() {
             protect();
-            if capabilities(None).unwrap().effective.contains(CapabilitySet::SYS_RESOURCE) {
+            if capabilities(None)
+                .unwrap()
+                .effective
+                .contains(CapabilitySet::SYS_RESOURCE)
+            {
                 assert!(rustix::process::is_io_flusher().unwrap());
-                assert_eq!(fs::read_to_string("/proc/self/oom_score_adj").unwrap().trim(), "-1000");
+                assert_eq!(
+                    fs::read_to_string("/proc/self/oom_score_adj")
+                        .unwrap()
+                        .trim(),
+                    "-1000"
+                );
             }
             let status = fs::read_to_string("/proc/self/status").unwrap();
             assert!(!status.contains("VmLck:\t       0 kB"), "{status}");
@@ -158,9 +227,15 @@ mod tests {
         }
         let this = std::env::current_exe().unwrap();
         let mut inside = std::process::Command::new(this);
-        inside.args(["--exact", "node::privilege::tests::a_protected_process"]).env(INSIDE, "1");
+        inside
+            .args(["--exact", "node::privilege::tests::a_protected_process"])
+            .env(INSIDE, "1");
         let output = inside.output().unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+        assert!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stdout)
+        );
     }
 
     #[test]

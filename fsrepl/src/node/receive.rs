@@ -37,21 +37,34 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> Outcome {
     let hidden = open_hidden(&tree)?;
     let root = tree.duplicate().map_err(|why| failed(&options.dir, why))?;
     let span = underneath::note_start(&hidden).map_err(|why| failed(&options.dir, why))?;
-    let (activity_log, _) = ActivityLog::open(&hidden, activity_log::Limits::default()).map_err(|why| failed(&options.dir, why))?;
+    let (activity_log, _) = ActivityLog::open(&hidden, activity_log::Limits::default())
+        .map_err(|why| failed(&options.dir, why))?;
     kept::tidy(&hidden).map_err(|why| failed(&options.dir, why))?;
     kept::consistent::tidy(&hidden).map_err(|why| failed(&options.dir, why))?;
     let over = Arc::new(Over::lay(tree.path(), options.places.aside(&options.name))?);
-    let follower =
-        Follower::new(options.clone(), tree.path().to_path_buf(), (root, hidden), activity_log, identity, registry, report.clone());
+    let follower = Follower::new(
+        options.clone(),
+        tree.path().to_path_buf(),
+        (root, hidden),
+        activity_log,
+        identity,
+        registry,
+        report.clone(),
+    );
     if let Some(span) = span {
         let looking = follower.clone();
-        if let Err(why) = std::thread::Builder::new().name("underneath".into()).spawn(move || looking.look_underneath(span, true)) {
+        if let Err(why) = std::thread::Builder::new()
+            .name("underneath".into())
+            .spawn(move || looking.look_underneath(span, true))
+        {
             tracing::warn!(%why, "nobody looks for changes made while nobody held the directory");
         }
     }
     stay_covered(&over, tree.path(), &follower, &stop).map_err(|why| failed(&options.dir, why))?;
     let answering = follower.clone();
-    let control = control::Control::start(&options.places.run, &options.name, move |request| answer(&answering, request));
+    let control = control::Control::start(&options.places.run, &options.name, move |request| {
+        answer(&answering, request)
+    });
     let outcome = control.and_then(|control| {
         let outcome = serve(&options, &follower, &stop, &report);
         drop(control);
@@ -62,19 +75,36 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> Outcome {
     }
     over.let_go();
     for holder in ReadOnlyCover::remove_all(tree.path())? {
-        report(EngineEvent::Notice(format!("{holder} still reads {}: it sees the directory as it was covered", options.dir.display())));
+        report(EngineEvent::Notice(format!(
+            "{holder} still reads {}: it sees the directory as it was covered",
+            options.dir.display()
+        )));
     }
     outcome
 }
 
 /// Whoever takes the cover off finds it there again.
-fn stay_covered(over: &Arc<Over>, dir: &Path, follower: &Arc<Follower>, stop: &StopSignal) -> std::io::Result<()> {
-    let (telling, looking, wake, dir) = (follower.clone(), follower.clone(), stop.sender(), dir.to_owned());
+fn stay_covered(
+    over: &Arc<Over>,
+    dir: &Path,
+    follower: &Arc<Follower>,
+    stop: &StopSignal,
+) -> std::io::Result<()> {
+    let (telling, looking, wake, dir) = (
+        follower.clone(),
+        follower.clone(),
+        stop.sender(),
+        dir.to_owned(),
+    );
     // What the primary sent lately is found as well, so nothing is kept aside: it may be all there is.
-    let bare = underneath::on_demand(follower.hidden().try_clone()?, move |span| looking.look_underneath(span, false))?;
+    let bare = underneath::on_demand(follower.hidden().try_clone()?, move |span| {
+        looking.look_underneath(span, false)
+    })?;
     over.watch(move |found| match found {
         Ok(found) => {
-            telling.status.tell(found.words(&dir, false), "mount_put_back");
+            telling
+                .status
+                .tell(found.words(&dir, false), "mount_put_back");
             if found.bare {
                 // One that is asked for already begins later than this.
                 let _ = bare.try_send(Instant::now());
@@ -84,13 +114,23 @@ fn stay_covered(over: &Arc<Over>, dir: &Path, follower: &Arc<Follower>, stop: &S
     })
 }
 
-fn serve(options: &ReceiveOptions, follower: &Arc<Follower>, stop: &StopSignal, report: &Reporter) -> Outcome {
+fn serve(
+    options: &ReceiveOptions,
+    follower: &Arc<Follower>,
+    stop: &StopSignal,
+    report: &Reporter,
+) -> Outcome {
     let listening = listen(follower.clone()).map_err(|why| {
         let what = match &options.listen {
             Listen::Address(address) => format!("cannot listen on {address}"),
             Listen::Handed(_) => "cannot take connections from the daemon".to_owned(),
         };
-        Failure::new(FailureKind::Failed, what, why.to_string(), "name an address of this node and a free port with --listen")
+        Failure::new(
+            FailureKind::Failed,
+            what,
+            why.to_string(),
+            "name an address of this node and a free port with --listen",
+        )
     })?;
     report(EngineEvent::Ready);
     follower.status.repeat();
@@ -111,32 +151,71 @@ fn serve(options: &ReceiveOptions, follower: &Arc<Follower>, stop: &StopSignal, 
 }
 
 fn answer(follower: &Arc<Follower>, request: Request) -> Result<Value, Failure> {
-    let on_the_primary = |what: &str, cure: &str| Err(Failure::new(FailureKind::Refused, what, "this node is the secondary", cure));
+    let on_the_primary = |what: &str, cure: &str| {
+        Err(Failure::new(
+            FailureKind::Refused,
+            what,
+            "this node is the secondary",
+            cure,
+        ))
+    };
     match request {
         Request::Status {} => say(status(follower)),
         Request::Watch { seen, wait_ms } => say(watch(follower, seen, answers::patience(wait_ms))),
         Request::Seal {} => {
-            let failed = |why: String| Failure::new(FailureKind::Failed, "cannot end the session", why, "end the engine");
+            let failed = |why: String| {
+                Failure::new(
+                    FailureKind::Failed,
+                    "cannot end the session",
+                    why,
+                    "end the engine",
+                )
+            };
             follower.seal().map_err(failed)?;
             say(DONE)
         }
         Request::Record { change } => {
-            let identity = Some(follower.change(&change).map_err(|why| answers::stale_change(&why))?);
-            say(Recorded { schema: SCHEMA, identity })
+            let identity = Some(
+                follower
+                    .change(&change)
+                    .map_err(|why| answers::stale_change(&why))?,
+            );
+            say(Recorded {
+                schema: SCHEMA,
+                identity,
+            })
         }
-        Request::Kept {} => say(Kept { schema: SCHEMA, kept: kept(follower), consistent: follower.consistent() }),
-        Request::KeptExport { id, to } => say(keeping::export(follower.hidden(), (&id, &follower.options.dir), &to)?),
+        Request::Kept {} => say(Kept {
+            schema: SCHEMA,
+            kept: kept(follower),
+            consistent: follower.consistent(),
+        }),
+        Request::KeptExport { id, to } => say(keeping::export(
+            follower.hidden(),
+            (&id, &follower.options.dir),
+            &to,
+        )?),
         Request::KeptRemove { id } => {
             let removed = keeping::remove(follower.hidden(), &id);
             follower.status.changed();
             removed.and(say(DONE))
         }
-        Request::KeptRestore { dry_run } => say(PutBack { schema: SCHEMA, dry_run, put_back: follower.put_back(dry_run)? }),
-        Request::Sync {} => on_the_primary("cannot sync", "ask on the primary: it makes both nodes flush"),
-        Request::Verify { .. } | Request::VerifyLook {} | Request::VerifyStop {} => {
-            on_the_primary("cannot verify", "ask on the primary: only there can be said what is on its way")
+        Request::KeptRestore { dry_run } => say(PutBack {
+            schema: SCHEMA,
+            dry_run,
+            put_back: follower.put_back(dry_run)?,
+        }),
+        Request::Sync {} => on_the_primary(
+            "cannot sync",
+            "ask on the primary: it makes both nodes flush",
+        ),
+        Request::Verify { .. } | Request::VerifyLook {} | Request::VerifyStop {} => on_the_primary(
+            "cannot verify",
+            "ask on the primary: only there can be said what is on its way",
+        ),
+        Request::Estimate {} | Request::Resync { .. } => {
+            on_the_primary("cannot resync", "ask on the primary: it sends")
         }
-        Request::Estimate {} | Request::Resync { .. } => on_the_primary("cannot resync", "ask on the primary: it sends"),
         Request::Fence {} | Request::Dial {} | Request::Degrade { .. } | Request::Renew { .. } => {
             on_the_primary("cannot do that", "ask on the primary")
         }
@@ -158,7 +237,11 @@ fn status(follower: &Arc<Follower>) -> Status {
         generation: follower.generation(),
         consistent: follower.consistent(),
         kept: kept(follower),
-        counters: [("applied".to_owned(), applied), ("objects".to_owned(), objects as u64)].into(),
+        counters: [
+            ("applied".to_owned(), applied),
+            ("objects".to_owned(), objects as u64),
+        ]
+        .into(),
         ..answers::state(line, since)
     }
 }

@@ -34,23 +34,32 @@ pub struct Registry {
 impl Registry {
     /// The registry in the state directory `state`; nothing is made before something is remembered.
     pub fn new(state: &Path) -> Registry {
-        Registry { records: state.join("replicas") }
+        Registry {
+            records: state.join("replicas"),
+        }
     }
 
     /// File that holds the record of `dir`. `dir` is absolute and without symbolic links.
     pub fn path(&self, dir: &Path) -> PathBuf {
         let digest = blake3::hash(dir.as_os_str().as_bytes()).to_hex();
-        self.records.join(format!("{}.json", &digest.as_str()[..32]))
+        self.records
+            .join(format!("{}.json", &digest.as_str()[..32]))
     }
 
     /// Records durably that `dir` is a replica of `set`.
     pub fn remember(&self, name: &str, dir: &Path, set: Uuid) -> Result<(), Failure> {
-        let record = Record { schema: SCHEMA, name: name.to_owned(), dir: dir.to_string_lossy().into_owned(), set };
+        let record = Record {
+            schema: SCHEMA,
+            name: name.to_owned(),
+            dir: dir.to_string_lossy().into_owned(),
+            set,
+        };
         if matches!(self.expected(dir), Ok(Some(known)) if known == record) {
             return Ok(());
         }
         let bytes = serde_json::to_vec(&record).expect("plain data becomes JSON");
-        self.write(&self.path(dir), &bytes).map_err(|error| self.failed("write", &error))
+        self.write(&self.path(dir), &bytes)
+            .map_err(|error| self.failed("write", &error))
     }
 
     /// The record of `dir`.
@@ -66,7 +75,10 @@ impl Registry {
         };
         match serde_json::from_slice::<Record>(&bytes) {
             Ok(record) if record.schema == SCHEMA => Ok(Some(record)),
-            Ok(record) => Err(unreadable(path, &format!("it has schema {}, not {SCHEMA}", record.schema))),
+            Ok(record) => Err(unreadable(
+                path,
+                &format!("it has schema {}, not {SCHEMA}", record.schema),
+            )),
             Err(error) => Err(unreadable(path, &error.to_string())),
         }
     }
@@ -80,17 +92,25 @@ impl Registry {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             files => files.map_err(|error| self.failed("read", &error))?,
         };
-        let paths = files.flatten().map(|file| file.path()).filter(|path| path.extension().is_some_and(|end| end == "json"));
-        let mut all: Vec<Record> = paths.filter_map(|path| self.record(&path).transpose()).collect::<Result<_, _>>()?;
+        let paths = files
+            .flatten()
+            .map(|file| file.path())
+            .filter(|path| path.extension().is_some_and(|end| end == "json"));
+        let mut all: Vec<Record> = paths
+            .filter_map(|path| self.record(&path).transpose())
+            .collect::<Result<_, _>>()?;
         all.sort_by(|one, other| one.dir.cmp(&other.dir));
         Ok(all)
     }
 
     /// Forgets `dir`; it need not be known.
     pub fn forget(&self, dir: &Path) -> Result<(), Failure> {
-        let removed = fs::remove_file(self.path(dir)).and_then(|()| File::open(&self.records)?.sync_all());
+        let removed =
+            fs::remove_file(self.path(dir)).and_then(|()| File::open(&self.records)?.sync_all());
         match removed {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(self.failed("remove", &error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err(self.failed("remove", &error))
+            }
             _ => Ok(()),
         }
     }
@@ -98,15 +118,23 @@ impl Registry {
     /// Refuses `dir` when a replica should be there and `found`, the set of the identity in it,
     /// is none.
     pub fn check(&self, dir: &Path, found: Option<Uuid>) -> Result<(), Failure> {
-        let Some(record) = self.expected(dir)? else { return Ok(()) };
+        let Some(record) = self.expected(dir)? else {
+            return Ok(());
+        };
         if found.is_some() {
             return Ok(());
         }
         Err(Failure::new(
             FailureKind::Refused,
             format!("cannot use {}", dir.display()),
-            format!("the replica `{}` should be there and its identity is missing", record.name),
-            format!("mount the disk it is on; if the replica was deleted on purpose, remove {}", self.path(dir).display()),
+            format!(
+                "the replica `{}` should be there and its identity is missing",
+                record.name
+            ),
+            format!(
+                "mount the disk it is on; if the replica was deleted on purpose, remove {}",
+                self.path(dir).display()
+            ),
         ))
     }
 
@@ -121,14 +149,24 @@ impl Registry {
     }
 
     fn failed(&self, verb: &str, error: &io::Error) -> Failure {
-        let what = format!("cannot {verb} the record of a replica in {}", self.records.display());
-        Failure::new(FailureKind::Failed, what, error.to_string(), "make the state directory writable, or name one with --state")
+        let what = format!(
+            "cannot {verb} the record of a replica in {}",
+            self.records.display()
+        );
+        Failure::new(
+            FailureKind::Failed,
+            what,
+            error.to_string(),
+            "make the state directory writable, or name one with --state",
+        )
     }
 }
 
 fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(IDENTITY_FILE).read_to_end(&mut bytes)?;
+    File::open(path)?
+        .take(IDENTITY_FILE)
+        .read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
@@ -170,7 +208,10 @@ mod tests {
         registry.check(dir, Some(set)).unwrap();
         let failure = registry.check(dir, None).unwrap_err();
         assert_eq!(failure.kind, FailureKind::Refused);
-        assert!(failure.cure.contains(registry.path(dir).to_str().unwrap()), "{failure}");
+        assert!(
+            failure.cure.contains(registry.path(dir).to_str().unwrap()),
+            "{failure}"
+        );
         fs::remove_file(registry.path(dir)).unwrap();
         registry.check(dir, None).unwrap();
     }

@@ -30,7 +30,9 @@ pub(super) fn before_session(
         return Ok(());
     }
     consistent::discard(hidden)?;
-    let Some(own) = own.filter(|own| is_consistent(own, lost_power)) else { return Ok(()) };
+    let Some(own) = own.filter(|own| is_consistent(own, lost_power)) else {
+        return Ok(());
+    };
     let budget = match budget {
         Some(0) => return Ok(()),
         Some(budget) => budget,
@@ -88,21 +90,51 @@ pub(super) fn drop_kept(objects: Option<&Objects>, hidden: &OwnedFd) {
 }
 
 fn refused(why: impl Into<String>, cure: &str) -> Failure {
-    Failure::new(FailureKind::Refused, "cannot put the last consistent state back", why, cure)
+    Failure::new(
+        FailureKind::Refused,
+        "cannot put the last consistent state back",
+        why,
+        cure,
+    )
 }
 
 /// Whether there is something to put back into a replica that is `identity`.
 pub(super) fn may_put_back(hidden: &OwnedFd, identity: Option<&Identity>) -> Result<(), Failure> {
-    let found = consistent::look(hidden).map_err(|why| refused(why.to_string(), "finish the resync, or accept the data as it is"))?;
+    let found = consistent::look(hidden).map_err(|why| {
+        refused(
+            why.to_string(),
+            "finish the resync, or accept the data as it is",
+        )
+    })?;
     let cure = "finish the resync: start the node that has the data";
     let Some(identity) = identity.filter(|identity| identity.data == Data::Inconsistent) else {
-        return Err(refused("no resync of this copy was cut off", "`understudy status` says what the data here is"));
+        return Err(refused(
+            "no resync of this copy was cut off",
+            "`understudy status` says what the data here is",
+        ));
     };
     match found {
-        Some(UndoHeader { stage: Stage::Keeping, generation, .. }) if generation == identity.current => Ok(()),
-        Some(UndoHeader { stage: Stage::Keeping, .. }) => Err(refused("what is kept is of another generation than this copy", cure)),
-        Some(UndoHeader { stage: Stage::GivenUp(why), .. }) => Err(refused(format!("it was given up: {why}"), cure)),
-        Some(UndoHeader { stage: Stage::Prepared, .. }) | None => Err(refused("none is kept", cure)),
+        Some(UndoHeader {
+            stage: Stage::Keeping,
+            generation,
+            ..
+        }) if generation == identity.current => Ok(()),
+        Some(UndoHeader {
+            stage: Stage::Keeping,
+            ..
+        }) => Err(refused(
+            "what is kept is of another generation than this copy",
+            cure,
+        )),
+        Some(UndoHeader {
+            stage: Stage::GivenUp(why),
+            ..
+        }) => Err(refused(format!("it was given up: {why}"), cure)),
+        Some(UndoHeader {
+            stage: Stage::Prepared,
+            ..
+        })
+        | None => Err(refused("none is kept", cure)),
     }
 }
 
@@ -116,13 +148,26 @@ pub(super) fn put_back(
     objects.set_keep(None);
     let failed = |why: io::Error| {
         let cure = "correct that and say it again: it goes on where it was";
-        Failure::new(FailureKind::Failed, "cannot put the last consistent state back", why.to_string(), cure)
+        Failure::new(
+            FailureKind::Failed,
+            "cannot put the last consistent state back",
+            why.to_string(),
+            cure,
+        )
     };
     let done = consistent::put_back(objects.root(), hidden).map_err(failed)?;
     // What was removed and is there again is known by no id.
-    objects.clear().and_then(|()| objects.table.commit(ObjectId(0))).map_err(failed)?;
+    objects
+        .clear()
+        .and_then(|()| objects.table.commit(ObjectId(0)))
+        .map_err(failed)?;
     record(&done)?;
-    tracing::warn!(names = done.names, objects = done.objects, bytes = done.bytes, "the last consistent state was put back on request");
+    tracing::warn!(
+        names = done.names,
+        objects = done.objects,
+        bytes = done.bytes,
+        "the last consistent state was put back on request"
+    );
     drop_kept(None, hidden);
     Ok(done)
 }
@@ -133,8 +178,14 @@ impl Offline {
     /// # Errors
     /// No such state is kept for this replica, or the disk fails on the way.
     pub fn put_back(&mut self, dry_run: bool) -> Result<Option<Restored>, Failure> {
-        let failed =
-            |why: io::Error| Failure::new(FailureKind::Failed, "cannot put the last consistent state back", why.to_string(), "see the log");
+        let failed = |why: io::Error| {
+            Failure::new(
+                FailureKind::Failed,
+                "cannot put the last consistent state back",
+                why.to_string(),
+                "see the log",
+            )
+        };
         let hidden = hidden_directory(self.tree()).map_err(failed)?;
         may_put_back(&hidden, self.identity())?;
         if dry_run {
@@ -142,7 +193,9 @@ impl Offline {
         }
         let root = self.tree().as_fd().try_clone_to_owned().map_err(failed)?;
         let objects = Objects::open(root, &hidden).map_err(failed)?;
-        let done = put_back(&objects, &hidden, |done| self.store(|identity| identity.put_back(done.follows)))?;
+        let done = put_back(&objects, &hidden, |done| {
+            self.store(|identity| identity.put_back(done.follows))
+        })?;
         Ok(Some(done))
     }
 }
@@ -155,9 +208,30 @@ mod tests {
     fn what_could_be_served_is_consistent() {
         let whole = Identity::create("n");
         assert!(is_consistent(&whole, false));
-        assert!(is_consistent(&Identity { data: Data::Outdated, ..whole.clone() }, false));
-        assert!(!is_consistent(&whole, true), "what was acknowledged from memory may be missing");
-        assert!(!is_consistent(&Identity { data: Data::Inconsistent, ..whole.clone() }, false));
-        assert!(!is_consistent(&Identity { current: Uuid::nil(), ..whole }, false));
+        assert!(is_consistent(
+            &Identity {
+                data: Data::Outdated,
+                ..whole.clone()
+            },
+            false
+        ));
+        assert!(
+            !is_consistent(&whole, true),
+            "what was acknowledged from memory may be missing"
+        );
+        assert!(!is_consistent(
+            &Identity {
+                data: Data::Inconsistent,
+                ..whole.clone()
+            },
+            false
+        ));
+        assert!(!is_consistent(
+            &Identity {
+                current: Uuid::nil(),
+                ..whole
+            },
+            false
+        ));
     }
 }

@@ -19,12 +19,23 @@ impl StatusCell {
     /// Starts in `state`, and reports it.
     pub fn new(report: Reporter, line: StateLine) -> StatusCell {
         report(EngineEvent::State(line.clone()));
-        StatusCell { line: Mutex::new((line, SystemTime::now())), report, told: Mutex::default(), news: (Mutex::new(1), Condvar::new()) }
+        StatusCell {
+            line: Mutex::new((line, SystemTime::now())),
+            report,
+            told: Mutex::default(),
+            news: (Mutex::new(1), Condvar::new()),
+        }
     }
 
     /// Changes the state; reported if anything about it is new.
     pub fn set(&self, state: State, data: Data, reason: impl Into<String>, code: &str) {
-        self.put(StateLine { state, data, reason: reason.into(), reason_code: code.to_owned(), cause: None });
+        self.put(StateLine {
+            state,
+            data,
+            reason: reason.into(),
+            reason_code: code.to_owned(),
+            cause: None,
+        });
     }
 
     /// The same of a whole line.
@@ -54,7 +65,11 @@ impl StatusCell {
             told.remove(0);
         }
         let time = humantime::format_rfc3339_nanos(SystemTime::now()).to_string();
-        told.push(Told { time, text, code: code.to_owned() });
+        told.push(Told {
+            time,
+            text,
+            code: code.to_owned(),
+        });
         drop(told);
         self.changed();
     }

@@ -28,12 +28,14 @@ impl StopSignal {
         let (sender, wakes) = bounded(16);
         let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])?;
         let forward = sender.clone();
-        std::thread::Builder::new().name("signals".into()).spawn(move || {
-            for _ in signals.forever() {
-                // Full means that the end is on its way already.
-                let _ = forward.try_send(Wake::Terminate);
-            }
-        })?;
+        std::thread::Builder::new()
+            .name("signals".into())
+            .spawn(move || {
+                for _ in signals.forever() {
+                    // Full means that the end is on its way already.
+                    let _ = forward.try_send(Wake::Terminate);
+                }
+            })?;
         Ok(StopSignal { wakes, sender })
     }
 

@@ -16,7 +16,8 @@ use crate::arbiter::Arbiter;
 use crate::event_flag::EventFlag;
 use crate::id::ObjectId;
 use crate::limits::{
-    BUSY_PATIENCE, CHECKPOINT_NUMBERS, CHECKPOINT_PATIENCE, LAZY_TIMES, RECONNECT_FIRST, RECONNECT_MOST, RESYNC_STUCK_PAUSE, RETRY_IS_NEWS,
+    BUSY_PATIENCE, CHECKPOINT_NUMBERS, CHECKPOINT_PATIENCE, LAZY_TIMES, RECONNECT_FIRST,
+    RECONNECT_MOST, RESYNC_STUCK_PAUSE, RETRY_IS_NEWS,
 };
 use crate::objects::Lazy;
 use crate::op::{Op, kind};
@@ -105,7 +106,8 @@ impl Shared {
     pub fn fence(&self) {
         self.fenced.store(true, SeqCst);
         self.primary.fence(rustix::io::Errno::IO);
-        self.primary.drop_peer("this node may no longer serve", "fenced");
+        self.primary
+            .drop_peer("this node may no longer serve", "fenced");
     }
 
     /// It cannot go on after this: nothing is acknowledged any more, and the engine ends.
@@ -113,8 +115,15 @@ impl Shared {
         self.primary.refuse(rustix::io::Errno::IO);
         if self.serving.load(SeqCst) {
             // Until nobody has anything open any more, this is what `status` tells.
-            let (reason, reason_code, cause) = (failure.to_string(), "failed".into(), Some(failure.cause));
-            self.status.put(StateLine { state: State::Wait, data: Data::Uptodate, reason, reason_code, cause });
+            let (reason, reason_code, cause) =
+                (failure.to_string(), "failed".into(), Some(failure.cause));
+            self.status.put(StateLine {
+                state: State::Wait,
+                data: Data::Uptodate,
+                reason,
+                reason_code,
+                cause,
+            });
         }
         let _ = wake.send(Wake::Fatal(failure));
     }
@@ -133,8 +142,16 @@ impl Shared {
     }
 
     fn opening(&self) -> Opening {
-        let floor = self.activity_log.dirty().birth_floor.min(self.volume.objects.table.floor());
-        Opening { incarnation: self.incarnation, floor, lost_power: self.lost_power.load(SeqCst) }
+        let floor = self
+            .activity_log
+            .dirty()
+            .birth_floor
+            .min(self.volume.objects.table.floor());
+        Opening {
+            incarnation: self.incarnation,
+            floor,
+            lost_power: self.lost_power.load(SeqCst),
+        }
     }
 
     fn is_ending(&self) -> bool {
@@ -175,8 +192,16 @@ pub(super) fn start(
         }
     })?;
     thread("supervisor", move || {
-        let mut supervisor =
-            Supervisor { shared, losses, first: Some(first), epoch: 0, began: Instant::now(), failing: None, stuck: 0, kept: false };
+        let mut supervisor = Supervisor {
+            shared,
+            losses,
+            first: Some(first),
+            epoch: 0,
+            began: Instant::now(),
+            failing: None,
+            stuck: 0,
+            kept: false,
+        };
         if let Err(failure) = supervisor.run() {
             supervisor.shared.give_up(failure, &wake);
         }
@@ -221,19 +246,29 @@ fn take_checkpoint(shared: &Arc<Shared>) -> bool {
     shared.volume.objects.write_old_times(0);
     let (sender, answered) = bounded(1);
     let number = shared.identity.lock().checkpoint + 1;
-    shared.primary.request(kind::SYNC_ALL, (birth, number as u32), sender);
+    shared
+        .primary
+        .request(kind::SYNC_ALL, (birth, number as u32), sender);
     let here = crate::sys::syncfs(&shared.root);
     shared.primary.help();
     let there = answered.recv_timeout(CHECKPOINT_PATIENCE);
     let both = matches!(there, Ok(Ok(()))) && mirrored.is_some() && shared.mirrored() == mirrored;
     faults::point("checkpoint");
     // Alone, ids are kept as well: applications see them as inode numbers.
-    let kept = here.map_err(Into::into).and_then(|()| table.commit(if both { birth } else { table.floor() }));
+    let kept = here
+        .map_err(Into::into)
+        .and_then(|()| table.commit(if both { birth } else { table.floor() }));
     faults::point("checkpoint-committed");
     if both && let Err(why) = shared.store_identity(|identity| identity.checkpoint = number) {
         tracing::error!(%why, "the checkpoint could not be counted");
     }
-    let trimmed = kept.and_then(|()| if both { shared.activity_log.stable(seq) } else { Ok(()) });
+    let trimmed = kept.and_then(|()| {
+        if both {
+            shared.activity_log.stable(seq)
+        } else {
+            Ok(())
+        }
+    });
     if let Err(why) = trimmed {
         tracing::error!(%why, "change tracking could not be trimmed");
     }
@@ -277,7 +312,12 @@ impl Supervisor {
                     identity.peer = welcome.node;
                 })
             };
-            match connect(&self.shared.options, &identity, self.shared.opening(), noted) {
+            match connect(
+                &self.shared.options,
+                &identity,
+                self.shared.opening(),
+                noted,
+            ) {
                 Ok(connected) => {
                     let began = Instant::now();
                     self.session(connected)?;
@@ -290,8 +330,16 @@ impl Supervisor {
                 Err(Fault::Own(failure)) => return Err(failure),
             }
             // Once more at once; then the operator has been told, and it is not tried again and again.
-            let rest = if self.stuck > 1 { RESYNC_STUCK_PAUSE } else { pause };
-            pause = if self.called(rest) { RECONNECT_FIRST } else { (pause * 2).min(RECONNECT_MOST) };
+            let rest = if self.stuck > 1 {
+                RESYNC_STUCK_PAUSE
+            } else {
+                pause
+            };
+            pause = if self.called(rest) {
+                RECONNECT_FIRST
+            } else {
+                (pause * 2).min(RECONNECT_MOST)
+            };
         }
         Ok(())
     }
@@ -309,7 +357,12 @@ impl Supervisor {
         if self.shared.serving.load(SeqCst) {
             tracing::debug!(reason, "no secondary");
         } else {
-            self.shared.status.set(State::Wait, Data::Uptodate, format!("waiting for the secondary: {reason}"), code);
+            self.shared.status.set(
+                State::Wait,
+                Data::Uptodate,
+                format!("waiting for the secondary: {reason}"),
+                code,
+            );
         }
     }
 
@@ -322,8 +375,13 @@ impl Supervisor {
         }
         let busy = refusal.code == "busy" && self.began.elapsed() < BUSY_PATIENCE;
         if self.shared.serving.load(SeqCst) {
-            let reason = format!("the secondary refuses: {}; {}", refusal.reason, refusal.cure);
-            self.shared.status.set(State::Alone, Data::Uptodate, reason, &refusal.code);
+            let reason = format!(
+                "the secondary refuses: {}; {}",
+                refusal.reason, refusal.cure
+            );
+            self.shared
+                .status
+                .set(State::Alone, Data::Uptodate, reason, &refusal.code);
             return Ok(());
         }
         if busy {
@@ -331,7 +389,12 @@ impl Supervisor {
             return Ok(());
         }
         let what = format!("cannot replicate {}", self.shared.options.dir.display());
-        Err(Failure::new(FailureKind::Refused, what, format!("the secondary refuses: {}", refusal.reason), refusal.cure))
+        Err(Failure::new(
+            FailureKind::Refused,
+            what,
+            format!("the secondary refuses: {}", refusal.reason),
+            refusal.cure,
+        ))
     }
 
     /// One session from the handshake to the loss of the secondary.
@@ -341,8 +404,14 @@ impl Supervisor {
         *shared.bulk.lock() = None;
         let (link, sealer, reader) = connected.ordered;
         let links = [link.clone(), connected.bulk.link()];
-        shared.volume.ongoing.nameless.store(connected.version >= crate::wire::NAMELESS, SeqCst);
-        shared.primary.attach(self.epoch, connected.version, link, sealer, reader);
+        shared
+            .volume
+            .ongoing
+            .nameless
+            .store(connected.version >= crate::wire::NAMELESS, SeqCst);
+        shared
+            .primary
+            .attach(self.epoch, connected.version, link, sealer, reader);
         if shared.is_ending() {
             // It was told to end while it connected: nobody else ends this session.
             shared.primary.drop_peer("this node stops", "stopping");
@@ -361,11 +430,18 @@ impl Supervisor {
         }
         let progress = Arc::new(Progress::default());
         if self.failing.is_none() {
-            shared.status.set(State::Alone, Data::Uptodate, reason, "resync");
+            shared
+                .status
+                .set(State::Alone, Data::Uptodate, reason, "resync");
         }
         self.keep_what_was_followed(&shared);
         *shared.progress.lock() = Some(progress.clone());
-        let in_sync = self.resync(&shared, &progress, connected.bulk, connected.welcome.compare);
+        let in_sync = self.resync(
+            &shared,
+            &progress,
+            connected.bulk,
+            connected.welcome.compare,
+        );
         *shared.progress.lock() = None;
         if let Some(in_sync) = in_sync {
             self.wait_for_mirror(&shared, &in_sync)?;
@@ -382,17 +458,28 @@ impl Supervisor {
         }
         match crate::sys::syncfs(&shared.root) {
             Ok(()) => self.kept = true,
-            Err(why) => shared.primary.drop_peer(format!("this node's disk cannot be flushed: {why}"), "disk"),
+            Err(why) => shared
+                .primary
+                .drop_peer(format!("this node's disk cannot be flushed: {why}"), "disk"),
         }
     }
 
     /// Runs the resync; gives the channel on which the secondary's last word comes.
-    fn resync(&self, shared: &Arc<Shared>, progress: &Progress, mut bulk: Bulk, compare: Compare) -> Option<Receiver<()>> {
+    fn resync(
+        &self,
+        shared: &Arc<Shared>,
+        progress: &Progress,
+        mut bulk: Bulk,
+        compare: Compare,
+    ) -> Option<Receiver<()>> {
         bulk.bind(shared.primary.clone(), self.epoch);
         let plan = match self.plan(shared, &mut bulk, compare) {
             Ok(plan) => plan,
             Err(why) => {
-                shared.primary.drop_peer(format!("what the secondary changed cannot be learnt: {why}"), "resync_failed");
+                shared.primary.drop_peer(
+                    format!("what the secondary changed cannot be learnt: {why}"),
+                    "resync_failed",
+                );
                 return None;
             }
         };
@@ -406,13 +493,20 @@ impl Supervisor {
                 // Before the secondary may record that it has everything: from then on it may be asked to lead.
                 let boot = boot_id().unwrap_or_default();
                 if let Err(why) = shared.store_identity(|identity| identity.close_in(boot)) {
-                    shared.primary.drop_peer(format!("this node cannot record what it is about to do: {why}"), "disk");
+                    shared.primary.drop_peer(
+                        format!("this node cannot record what it is about to do: {why}"),
+                        "disk",
+                    );
                     return false;
                 }
                 closing.set(true);
             }
             shared.primary.complete(
-                &Op { flags: crate::op::STABLE, offset: floor, ..Op::new(kind::SYNC_DONE, ObjectId::ROOT) },
+                &Op {
+                    flags: crate::op::STABLE,
+                    offset: floor,
+                    ..Op::new(kind::SYNC_DONE, ObjectId::ROOT)
+                },
                 quiet,
                 Box::new(move |result| {
                     if result.is_ok() {
@@ -421,14 +515,23 @@ impl Supervisor {
                 }),
             )
         };
-        let sync = Sync::new(&shared.volume, &shared.primary, progress, self.epoch, plan, shared.options.resync_max_rate);
+        let sync = Sync::new(
+            &shared.volume,
+            &shared.primary,
+            progress,
+            self.epoch,
+            plan,
+            shared.options.resync_max_rate,
+        );
         match sync.run(&mut bulk, finish) {
             Ok(()) => {
                 *shared.bulk.lock() = Some(bulk);
                 Some(in_sync)
             }
             Err(why) => {
-                shared.primary.drop_peer(format!("the resync cannot go on: {why}"), "resync_failed");
+                shared
+                    .primary
+                    .drop_peer(format!("the resync cannot go on: {why}"), "resync_failed");
                 // The last word was not said, so the secondary cannot have recorded anything.
                 let open = closing.get() && shared.primary.mode() == Mode::Alone;
                 if open && let Err(why) = shared.store_identity(Identity::open_again) {
@@ -441,7 +544,12 @@ impl Supervisor {
 
     /// What this session has to look at. Read after the session has begun: an operation that marked before is in the
     /// set; one that marks later is sent by itself, because it gets its number in this session.
-    fn plan(&self, shared: &Arc<Shared>, bulk: &mut Bulk, compare: Compare) -> Result<Plan, String> {
+    fn plan(
+        &self,
+        shared: &Arc<Shared>,
+        bulk: &mut Bulk,
+        compare: Compare,
+    ) -> Result<Plan, String> {
         let full = shared.full_wanted.swap(false, SeqCst);
         if full {
             tracing::info!("everything is compared, as asked");
@@ -455,7 +563,10 @@ impl Supervisor {
         }
         match compare {
             Compare::Content => Ok(Plan::everything()),
-            Compare::Attributes => Ok(Plan { hash: false, ..Plan::everything() }),
+            Compare::Attributes => Ok(Plan {
+                hash: false,
+                ..Plan::everything()
+            }),
             Compare::Changed => {
                 let here = shared.activity_log.dirty();
                 let there = bulk.marks()?;
@@ -463,15 +574,26 @@ impl Supervisor {
                 // forget its marks before.
                 self.mark(shared, there.keys())?;
                 let plan = Plan::changed(&here.above(shared.volume.objects.table.floor()), &there);
-                tracing::debug!(marks = plan.dirty.len(), everything = plan.dirty.is_everything(), "what changed is compared");
+                tracing::debug!(
+                    marks = plan.dirty.len(),
+                    everything = plan.dirty.is_everything(),
+                    "what changed is compared"
+                );
                 Ok(plan)
             }
         }
     }
 
     /// Marks, until a checkpoint of the pair in sync, what this session is about to compare.
-    fn mark(&self, shared: &Arc<Shared>, keys: impl Iterator<Item = MarkKey>) -> Result<(), String> {
-        shared.activity_log.adopt(keys).map_err(|why| format!("change tracking cannot be written: {why}"))
+    fn mark(
+        &self,
+        shared: &Arc<Shared>,
+        keys: impl Iterator<Item = MarkKey>,
+    ) -> Result<(), String> {
+        shared
+            .activity_log
+            .adopt(keys)
+            .map_err(|why| format!("change tracking cannot be written: {why}"))
     }
 
     fn wait_for_mirror(&self, shared: &Arc<Shared>, in_sync: &Receiver<()>) -> Result<(), Failure> {
@@ -484,8 +606,11 @@ impl Supervisor {
             if !told && began.elapsed() > RETRY_IS_NEWS {
                 // What it flushes is its whole file system, whoever else writes there.
                 told = true;
-                let reason = "resync of the secondary: everything is sent, its disk is being flushed";
-                shared.status.set(State::Alone, Data::Uptodate, reason, "resync");
+                let reason =
+                    "resync of the secondary: everything is sent, its disk is being flushed";
+                shared
+                    .status
+                    .set(State::Alone, Data::Uptodate, reason, "resync");
             }
             if shared.primary.attached().is_none() {
                 return Ok(());
@@ -508,12 +633,19 @@ impl Supervisor {
         // What the resync has healed is marked until both disks are known to have it.
         shared.checkpoint_due.ring();
         let to = shared.options.peer().unwrap_or_default();
-        shared.status.set(State::Prim, Data::Uptodate, format!("in sync with {to}"), "in_sync");
+        shared.status.set(
+            State::Prim,
+            Data::Uptodate,
+            format!("in sync with {to}"),
+            "in_sync",
+        );
         Ok(())
     }
 
     fn after_loss(&mut self, shared: &Arc<Shared>, doing: Doing) -> Result<(), Failure> {
-        let Ok(mut lost) = self.losses.recv() else { return Ok(()) };
+        let Ok(mut lost) = self.losses.recv() else {
+            return Ok(());
+        };
         if shared.is_ending() {
             // Nobody can write any more, and the secondary has recorded all there is: no new history begins.
             if lost.holding {
@@ -521,11 +653,17 @@ impl Supervisor {
             }
             return Ok(());
         }
-        if let ("connection_lost" | "peer_closed", Some(words)) = (lost.code, shared.primary.last_words()) {
+        if let ("connection_lost" | "peer_closed", Some(words)) =
+            (lost.code, shared.primary.last_words())
+        {
             (lost.reason, lost.code) = (words, PEER_FAILED);
         }
         if self.failing.as_ref() != Some(&lost.reason) {
-            tracing::warn!(reason = lost.reason, code = lost.code, "the secondary is lost");
+            tracing::warn!(
+                reason = lost.reason,
+                code = lost.code,
+                "the secondary is lost"
+            );
         }
         // A disk there that stands still does so again: applications would wait for it most of the time.
         let stuck = lost.code == STUCK || lost.code == PEER_STILL && !lost.holding;
@@ -533,12 +671,19 @@ impl Supervisor {
         if self.stuck > 0 {
             // Here and not where it was noticed: looking may wait for the disk.
             let at = doing.words(|id| crate::verify::place_of(&shared.volume, id));
-            let next =
-                if self.stuck > 1 { format!("tried again every {} s", RESYNC_STUCK_PAUSE.as_secs()) } else { "tried once more".into() };
+            let next = if self.stuck > 1 {
+                format!("tried again every {} s", RESYNC_STUCK_PAUSE.as_secs())
+            } else {
+                "tried once more".into()
+            };
             lost.reason = format!("{} (while {at}); {next}", lost.reason);
         }
         if self.stuck > 1 {
-            tracing::error!(reason = lost.reason, times = self.stuck, "the resync stands still");
+            tracing::error!(
+                reason = lost.reason,
+                times = self.stuck,
+                "the resync stands still"
+            );
         }
         self.failing = (!lost.holding).then(|| lost.reason.clone());
         let unrecorded = {
@@ -548,7 +693,9 @@ impl Supervisor {
         if lost.holding || unrecorded {
             shared.go_alone(&lost.reason, lost.code)?;
         } else {
-            shared.status.set(State::Alone, Data::Uptodate, lost.reason.clone(), lost.code);
+            shared
+                .status
+                .set(State::Alone, Data::Uptodate, lost.reason.clone(), lost.code);
         }
         if lost.holding {
             shared.primary.release(true);

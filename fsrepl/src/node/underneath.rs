@@ -23,7 +23,10 @@ const STOPPED: &CStr = c"stopped";
 const STARTED: &CStr = c"started";
 
 fn ctime(stat: &Stat) -> Stamp {
-    Stamp { sec: stat.st_ctime, nsec: stat.st_ctime_nsec as u32 }
+    Stamp {
+        sec: stat.st_ctime,
+        nsec: stat.st_ctime_nsec as u32,
+    }
 }
 
 fn stamp(hidden: &OwnedFd, name: &CStr) -> Sys<Stamp> {
@@ -68,12 +71,21 @@ pub fn note_start(hidden: &OwnedFd) -> Sys<Option<Span>> {
 /// The time from `back` ago until now.
 fn lately(hidden: &OwnedFd, back: Duration) -> Sys<Span> {
     let before = stamp(hidden, STARTED)?;
-    Ok(Span { after: Stamp { sec: before.sec - back.as_secs() as i64, ..before }, before })
+    Ok(Span {
+        after: Stamp {
+            sec: before.sec - back.as_secs() as i64,
+            ..before
+        },
+        before,
+    })
 }
 
 /// Gives what is to be rung when the directory could be changed directly for a moment, while an engine has it. `look` is then called in
 /// a thread of its own, once for all moments that pass until it begins; what the engine changed lately is in its span as well.
-pub fn on_demand(hidden: OwnedFd, look: impl Fn(Span) + Send + 'static) -> std::io::Result<Sender<Instant>> {
+pub fn on_demand(
+    hidden: OwnedFd,
+    look: impl Fn(Span) + Send + 'static,
+) -> std::io::Result<Sender<Instant>> {
     let (sender, moments) = bounded::<Instant>(1);
     std::thread::Builder::new().name("underneath".into()).spawn(move || {
         for moment in moments {
@@ -103,17 +115,24 @@ pub struct Findings {
 ///
 /// # Errors
 /// What the file system says of a directory that cannot be read.
-pub fn look(objects: &Objects, span: Span, stop: &AtomicBool, mut mark: impl FnMut(ObjectId, Kind)) -> Sys<Findings> {
+pub fn look(
+    objects: &Objects,
+    span: Span,
+    stop: &AtomicBool,
+    mut mark: impl FnMut(ObjectId, Kind),
+) -> Sys<Findings> {
     credentials::as_root();
     let mut findings = Findings::default();
-    let changed = |stat: &Stat| (span.after..span.before).contains(&ctime(stat)) && ctime(stat) != span.after;
+    let changed =
+        |stat: &Stat| (span.after..span.before).contains(&ctime(stat)) && ctime(stat) != span.after;
     let root = rustix::io::dup(objects.root())?;
     if changed(&fstat(&root)?) {
         // The stamps themselves change the hidden directory, not the root.
         note(&mut findings, &[], None);
         mark(ObjectId::ROOT, Kind::Directory);
     }
-    let mut open: Vec<(OwnedFd, ObjectId, Vec<CString>, Vec<CString>)> = vec![(root, ObjectId::ROOT, Vec::new(), Vec::new())];
+    let mut open: Vec<(OwnedFd, ObjectId, Vec<CString>, Vec<CString>)> =
+        vec![(root, ObjectId::ROOT, Vec::new(), Vec::new())];
     if let Some(step) = open.last_mut() {
         step.3 = names(step.0.as_fd())?;
     }
@@ -148,8 +167,12 @@ pub fn look(objects: &Objects, span: Span, stop: &AtomicBool, mut mark: impl FnM
             mark(id, kind);
         }
         if kind == Kind::Directory {
-            let inner = match openat(&*dir, &*name, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())
-            {
+            let inner = match openat(
+                &*dir,
+                &*name,
+                OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+                Mode::empty(),
+            ) {
                 Err(Errno::NOENT | Errno::NOTDIR) => continue,
                 other => other?,
             };
@@ -165,13 +188,22 @@ pub fn look(objects: &Objects, span: Span, stop: &AtomicBool, mut mark: impl FnM
 fn note(findings: &mut Findings, path: &[CString], name: Option<&CString>) {
     findings.changed += 1;
     if findings.paths.len() < UNDERNEATH_PATHS {
-        let words: Vec<_> = path.iter().chain(name).map(|name| name.to_string_lossy()).collect();
+        let words: Vec<_> = path
+            .iter()
+            .chain(name)
+            .map(|name| name.to_string_lossy())
+            .collect();
         findings.paths.push(format!("/{}", words.join("/")));
     }
 }
 
 fn names(dir: BorrowedFd<'_>) -> Sys<Vec<CString>> {
-    let own = openat(dir, c".", OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+    let own = openat(
+        dir,
+        c".",
+        OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?;
     let mut names = Vec::new();
     for entry in Dir::new(own)? {
         let name = entry?.file_name().to_owned();
@@ -196,7 +228,14 @@ mod tests {
     fn tick(root: &Path) {
         let time = || {
             fs::write(root.join(HIDDEN).join("tick"), "x").unwrap();
-            ctime(&statat(rustix::fs::CWD, root.join(HIDDEN).join("tick"), AtFlags::empty()).unwrap())
+            ctime(
+                &statat(
+                    rustix::fs::CWD,
+                    root.join(HIDDEN).join("tick"),
+                    AtFlags::empty(),
+                )
+                .unwrap(),
+            )
         };
         let before = time();
         while time() == before {}
@@ -217,7 +256,11 @@ mod tests {
         note_stop(&hidden).unwrap();
         tick(root);
         fs::write(root.join("d/changed"), "other").unwrap();
-        fs::set_permissions(root.join("d/e/moded"), std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
+        fs::set_permissions(
+            root.join("d/e/moded"),
+            std::os::unix::fs::PermissionsExt::from_mode(0o600),
+        )
+        .unwrap();
         fs::write(root.join("d/e/new"), "new").unwrap();
         tick(root);
         let span = note_start(&hidden).unwrap().unwrap();
@@ -225,12 +268,25 @@ mod tests {
         fs::write(root.join("same"), "by the application, later").unwrap();
         let objects = Objects::new(open(root)).unwrap();
         let mut marked = Vec::new();
-        let found = look(&objects, span, &AtomicBool::new(false), |_, kind| marked.push(kind)).unwrap();
+        let found = look(&objects, span, &AtomicBool::new(false), |_, kind| {
+            marked.push(kind)
+        })
+        .unwrap();
         let mut paths = found.paths.clone();
         paths.sort();
         assert_eq!(paths, ["/d/changed", "/d/e", "/d/e/moded", "/d/e/new"]);
         assert_eq!((found.changed, found.seen), (4, 7));
-        assert_eq!(marked.iter().filter(|kind| **kind == Kind::Directory).count(), 1);
-        assert_eq!(note_start(&hidden).unwrap(), None, "the stamp speaks of one stop");
+        assert_eq!(
+            marked
+                .iter()
+                .filter(|kind| **kind == Kind::Directory)
+                .count(),
+            1
+        );
+        assert_eq!(
+            note_start(&hidden).unwrap(),
+            None,
+            "the stamp speaks of one stop"
+        );
     }
 }

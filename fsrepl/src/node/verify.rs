@@ -19,14 +19,24 @@ use std::time::{Duration, Instant};
 const REPAIR: &str = "verify_repair";
 
 /// One at a time.
-pub(super) fn begin(shared: &Arc<Shared>, repair: bool, manner: Manner) -> Result<api::VerifyStatus, Failure> {
+pub(super) fn begin(
+    shared: &Arc<Shared>,
+    repair: bool,
+    manner: Manner,
+) -> Result<api::VerifyStatus, Failure> {
     if shared.mirrored().is_none() {
         let why = format!("the pair is not in sync ({})", shared.status.get().0.reason);
-        return Err(refused(why, "wait for the state PRIM: a resync compares what differs by itself"));
+        return Err(refused(
+            why,
+            "wait for the state PRIM: a resync compares what differs by itself",
+        ));
     }
     let mut slot = shared.verify.0.lock();
     if slot.as_ref().is_some_and(|job| job.runs()) {
-        return Err(refused("one is running", "wait for its end, or stop it with `understudy verify NAME --stop`"));
+        return Err(refused(
+            "one is running",
+            "wait for its end, or stop it with `understudy verify NAME --stop`",
+        ));
     }
     let job = Arc::new(VerifyJob::new(manner, repair));
     let (own, shared) = (job.clone(), shared.clone());
@@ -37,8 +47,17 @@ pub(super) fn begin(shared: &Arc<Shared>, repair: bool, manner: Manner) -> Resul
         }
         own.end(outcome);
     };
-    let started = std::thread::Builder::new().name("verify".into()).spawn(work);
-    started.map_err(|why| Failure::new(FailureKind::Failed, "cannot verify", why.to_string(), "try again"))?;
+    let started = std::thread::Builder::new()
+        .name("verify".into())
+        .spawn(work);
+    started.map_err(|why| {
+        Failure::new(
+            FailureKind::Failed,
+            "cannot verify",
+            why.to_string(),
+            "try again",
+        )
+    })?;
     let brief = job.brief();
     *slot = Some(job);
     Ok(brief)
@@ -51,18 +70,35 @@ fn work(shared: &Arc<Shared>, job: &VerifyJob) -> Result<(), VerifyError> {
         (state.listed, state.count) = (found.listed.clone(), found.count);
     }
     if found.count == 0 {
-        tracing::info!(objects = job.progress.objects.1.load(Relaxed), "verify: both copies are equal");
+        tracing::info!(
+            objects = job.progress.objects.1.load(Relaxed),
+            "verify: both copies are equal"
+        );
         return Ok(());
     }
-    let first: Vec<&str> = found.listed.iter().take(5).map(|difference| difference.path.as_str()).collect();
+    let first: Vec<&str> = found
+        .listed
+        .iter()
+        .take(5)
+        .map(|difference| difference.path.as_str())
+        .collect();
     tracing::error!(differences = found.count, paths = ?first, "verify: the copies differ");
     if !job.repair {
         return Ok(());
     }
     job.state.lock().phase = Phase::Repairing;
     repair(shared, job, &found)?;
-    let again = compare(shared, job, &VerifyProgress::default(), Some(&found.objects()))?;
-    tracing::info!(repaired = found.count - again.count.min(found.count), left = again.count, "verify: what differed was sent again");
+    let again = compare(
+        shared,
+        job,
+        &VerifyProgress::default(),
+        Some(&found.objects()),
+    )?;
+    tracing::info!(
+        repaired = found.count - again.count.min(found.count),
+        left = again.count,
+        "verify: what differed was sent again"
+    );
     job.state.lock().left = Some(again.count);
     Ok(())
 }
@@ -75,7 +111,14 @@ fn compare(
     only: Option<&[ObjectId]>,
 ) -> Result<Differences, VerifyError> {
     let mut bulk = take_bulk(shared)?;
-    let verify = Verify::new(&shared.volume, &shared.primary, &mut bulk, job.manner, progress, &job.stop);
+    let verify = Verify::new(
+        &shared.volume,
+        &shared.primary,
+        &mut bulk,
+        job.manner,
+        progress,
+        &job.stop,
+    );
     let found = match only {
         None => verify.run(),
         Some(ids) => verify.only(ids),
@@ -92,7 +135,10 @@ fn take_bulk(shared: &Arc<Shared>) -> Result<Bulk, VerifyError> {
     let until = Instant::now() + HANDSHAKE_TIMEOUT;
     while shared.mirrored().is_some() {
         if Instant::now() > until {
-            return Err(VerifyError::Gone("the connection for questions is gone: `understudy resync NAME` makes another one".into()));
+            return Err(VerifyError::Gone(
+                "the connection for questions is gone: `understudy resync NAME` makes another one"
+                    .into(),
+            ));
         }
         let bulk = shared.bulk.lock().take();
         if let Some(bulk) = bulk.filter(|bulk| bulk.epoch() == shared.mirrored()) {
@@ -121,7 +167,9 @@ fn repair(shared: &Arc<Shared>, job: &VerifyJob, found: &Differences) -> Result<
     })?;
     // Before the session ends: a checkpoint that is under way must not take the marks for healed.
     shared.activity_log.alone();
-    shared.primary.drop_peer("verify found differences: they are sent again", REPAIR);
+    shared
+        .primary
+        .drop_peer("verify found differences: they are sent again", REPAIR);
     drop(op);
     let until = Instant::now() + VERIFY_REPAIR;
     loop {
@@ -133,7 +181,9 @@ fn repair(shared: &Arc<Shared>, job: &VerifyJob, found: &Differences) -> Result<
             return Err(VerifyError::Stopped);
         }
         if Instant::now() > until {
-            return Err(VerifyError::Gone("the pair did not get in sync again".into()));
+            return Err(VerifyError::Gone(
+                "the pair did not get in sync again".into(),
+            ));
         }
         std::thread::sleep(Duration::from_millis(20));
     }

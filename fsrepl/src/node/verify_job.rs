@@ -33,8 +33,21 @@ pub(super) struct VerifyJob {
 
 impl VerifyJob {
     pub(super) fn new(manner: Manner, repair: bool) -> VerifyJob {
-        let state = VerifyState { phase: Phase::Comparing, reason: None, listed: Vec::new(), count: 0, left: None, seconds: None };
-        VerifyJob { manner, repair, progress: VerifyProgress::default(), stop: AtomicBool::new(false), state: Mutex::new(state) }
+        let state = VerifyState {
+            phase: Phase::Comparing,
+            reason: None,
+            listed: Vec::new(),
+            count: 0,
+            left: None,
+            seconds: None,
+        };
+        VerifyJob {
+            manner,
+            repair,
+            progress: VerifyProgress::default(),
+            stop: AtomicBool::new(false),
+            state: Mutex::new(state),
+        }
     }
 
     pub(super) fn runs(&self) -> bool {
@@ -71,7 +84,11 @@ impl VerifyJob {
             rate_bytes_per_second: progress.rate(),
             eta_seconds: if running { progress.eta() } else { None },
             rechecked: progress.rechecked.load(Relaxed),
-            difference_count: if running { progress.differences.load(Relaxed) } else { state.count },
+            difference_count: if running {
+                progress.differences.load(Relaxed)
+            } else {
+                state.count
+            },
             left_count: state.left,
             seconds: state.seconds.unwrap_or_else(|| progress.seconds()),
             ..api::VerifyStatus::default()
@@ -80,8 +97,17 @@ impl VerifyJob {
 
     pub(super) fn full(&self) -> api::VerifyStatus {
         let listed = self.state.lock().listed.clone();
-        let differences = listed.into_iter().map(|difference| api::DirectoryDifference { difference, directory: None }).collect();
-        api::VerifyStatus { differences, ..self.brief() }
+        let differences = listed
+            .into_iter()
+            .map(|difference| api::DirectoryDifference {
+                difference,
+                directory: None,
+            })
+            .collect();
+        api::VerifyStatus {
+            differences,
+            ..self.brief()
+        }
     }
 }
 
@@ -94,8 +120,12 @@ impl VerifySlot {
     /// With what it has found.
     pub(super) fn look(&self) -> Result<api::VerifyStatus, Failure> {
         let job = self.0.lock().clone();
-        job.map(|job| job.full())
-            .ok_or_else(|| refused("none was asked for since this engine started", "start one with `understudy verify NAME`"))
+        job.map(|job| job.full()).ok_or_else(|| {
+            refused(
+                "none was asked for since this engine started",
+                "start one with `understudy verify NAME`",
+            )
+        })
     }
 
     /// Ends what runs, soon.

@@ -54,7 +54,8 @@ impl Objects {
     }
 
     fn ask<T: Default>(&self, ask: impl FnOnce(&dyn Saver) -> Sys<T>) -> Sys<T> {
-        self.keep().map_or_else(|| Ok(T::default()), |keep| ask(&*keep))
+        self.keep()
+            .map_or_else(|| Ok(T::default()), |keep| ask(&*keep))
     }
 
     /// An object was made.
@@ -85,7 +86,11 @@ impl Objects {
     }
 
     /// The same for several names of a directory.
-    pub fn before_names<'a>(&self, dir: impl AsFd, names: impl Iterator<Item = &'a CStr>) -> Sys<()> {
+    pub fn before_names<'a>(
+        &self,
+        dir: impl AsFd,
+        names: impl Iterator<Item = &'a CStr>,
+    ) -> Sys<()> {
         let mut names = names;
         self.ask(|keep| keep.names(dir.as_fd(), &mut names))
     }

@@ -80,8 +80,18 @@ pub fn with_groups<T>(uid: u32, gid: u32, pid: u32, act: impl FnOnce() -> T) -> 
 
 /// Runs `act`, which changes the content of `live`, as the caller, so that the kernel beneath clears set-id
 /// bits as it must. Whether a set-gid bit without group execution stays depends on the caller's groups.
-pub fn with_credentials<T>(uid: u32, gid: u32, pid: u32, live: &OpenObject, act: impl FnOnce() -> T) -> T {
-    if uid != 0 && uid != NOBODY && live.has_set_id() && rustix::fs::fstat(live).is_ok_and(|stat| stat.st_mode & 0o2010 == 0o2000) {
+pub fn with_credentials<T>(
+    uid: u32,
+    gid: u32,
+    pid: u32,
+    live: &OpenObject,
+    act: impl FnOnce() -> T,
+) -> T {
+    if uid != 0
+        && uid != NOBODY
+        && live.has_set_id()
+        && rustix::fs::fstat(live).is_ok_and(|stat| stat.st_mode & 0o2010 == 0o2000)
+    {
         return with_groups(uid, gid, pid, act);
     }
     as_caller(uid, gid);
@@ -101,7 +111,12 @@ fn status_of<const N: usize>(pid: u32, keys: [&str; N]) -> [Vec<u32>; N] {
     // Its name is any bytes.
     let status = String::from_utf8_lossy(&status);
     keys.map(|key| {
-        let line = status.lines().find_map(|line| line.strip_prefix(key)).unwrap_or("");
-        line.split_whitespace().filter_map(|number| number.parse().ok()).collect()
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix(key))
+            .unwrap_or("");
+        line.split_whitespace()
+            .filter_map(|number| number.parse().ok())
+            .collect()
     })
 }

@@ -60,7 +60,10 @@ pub struct Entry {
 impl Entry {
     /// An entry not known to any secondary yet.
     pub fn new(handle: Handle, stat: &Stat, parent: ObjectId) -> Entry {
-        Entry { verified: true, ..Entry::stored(handle, stat.st_ino, Kind::of(stat.st_mode), parent) }
+        Entry {
+            verified: true,
+            ..Entry::stored(handle, stat.st_ino, Kind::of(stat.st_mode), parent)
+        }
     }
 
     /// What the table on disk keeps.
@@ -132,7 +135,9 @@ impl Changes {
     /// All that are gone, whatever the disk says.
     pub(super) fn all_gone(&self) -> FxHashSet<u64> {
         let both = self.pending.keys().chain(self.writing.keys());
-        both.copied().filter(|id| self.gone(ObjectId(*id))).collect()
+        both.copied()
+            .filter(|id| self.gone(ObjectId(*id)))
+            .collect()
     }
 
     /// Whether memory has something that the disk has not.
@@ -151,13 +156,21 @@ impl Changes {
             EntryChange::Put => 0,
             EntryChange::Gone => -1,
         };
-        self.pending.values().chain(self.writing.values()).map(count).sum()
+        self.pending
+            .values()
+            .chain(self.writing.values())
+            .map(count)
+            .sum()
     }
 
     /// Everything that waits is being written from here on; in the order of ids.
     pub(super) fn begin(&mut self) -> Vec<(ObjectId, EntryChange)> {
         self.writing = std::mem::take(&mut self.pending);
-        let mut all: Vec<_> = self.writing.iter().map(|(id, change)| (ObjectId(*id), *change)).collect();
+        let mut all: Vec<_> = self
+            .writing
+            .iter()
+            .map(|(id, change)| (ObjectId(*id), *change))
+            .collect();
         all.sort_unstable_by_key(|(id, _)| *id);
         all
     }
@@ -170,7 +183,11 @@ impl Changes {
     /// It is not, or perhaps it is: it waits again, behind what came later.
     pub(super) fn put_back(&mut self) {
         for (id, change) in std::mem::take(&mut self.writing) {
-            let change = if change == EntryChange::New { EntryChange::Put } else { change };
+            let change = if change == EntryChange::New {
+                EntryChange::Put
+            } else {
+                change
+            };
             self.pending.entry(id).or_insert(change);
         }
     }
@@ -208,7 +225,9 @@ impl SessionBits {
     /// Gives them back: (names, content).
     pub(super) fn take(&mut self, id: ObjectId) -> (u32, u32) {
         let bit = 1 << (id.0 % 64);
-        let Some(place) = self.bits.get_mut(&(id.0 / 64)) else { return (0, 0) };
+        let Some(place) = self.bits.get_mut(&(id.0 / 64)) else {
+            return (0, 0);
+        };
         let epoch = |bits: u64| if bits & bit == 0 { 0 } else { self.epoch };
         let epochs = (epoch(place.0), epoch(place.1));
         place.0 &= !bit;

@@ -50,7 +50,9 @@ pub fn set(live: &OpenObject, wanted: u32) -> bool {
 /// The same of anything that is open, but not by its path only.
 pub fn change(fd: BorrowedFd<'_>, wanted: u32) -> bool {
     let _still = still();
-    let Some(mut data) = all(fd) else { return false };
+    let Some(mut data) = all(fd) else {
+        return false;
+    };
     let present = number(data);
     let next = present & !KEPT | wanted & KEPT;
     if next == present {
@@ -94,7 +96,11 @@ impl<'a> Unlocked<'a> {
         }
         data[..4].copy_from_slice(&(present & !LOCKING).to_ne_bytes());
         sys::inode_flags(fd, sys::SET_FLAGS, &mut data)?;
-        Ok(Some(Unlocked { fd, flags: before, _still: still }))
+        Ok(Some(Unlocked {
+            fd,
+            flags: before,
+            _still: still,
+        }))
     }
 }
 
@@ -107,7 +113,9 @@ impl Drop for Unlocked<'_> {
 
 /// Unlocks all of `fds`.
 pub fn unlock_all<'a>(fds: &[BorrowedFd<'a>]) -> Sys<Vec<Unlocked<'a>>> {
-    fds.iter().filter_map(|fd| Unlocked::new(*fd).transpose()).collect()
+    fds.iter()
+        .filter_map(|fd| Unlocked::new(*fd).transpose())
+        .collect()
 }
 
 /// Acts; where an immutable or append-only object forbids it, with all of `fds` unlocked meanwhile.

@@ -54,7 +54,8 @@ pub struct Cursor {
 impl Cursor {
     /// The entries that follow `offset`, if they were read already.
     pub fn take(&mut self, offset: u64) -> Option<VecDeque<DirEntry>> {
-        (!self.rest.is_empty() && self.rest_from == offset && offset != 0).then(|| std::mem::take(&mut self.rest))
+        (!self.rest.is_empty() && self.rest_from == offset && offset != 0)
+            .then(|| std::mem::take(&mut self.rest))
     }
 
     /// The descriptor's position, if it is known.
@@ -85,7 +86,12 @@ impl Cursor {
 }
 
 impl OpenObject {
-    pub(super) fn new(id: ObjectId, kind: Kind, fd: OwnedFd, writable: Result<(), Errno>) -> OpenObject {
+    pub(super) fn new(
+        id: ObjectId,
+        kind: Kind,
+        fd: OwnedFd,
+        writable: Result<(), Errno>,
+    ) -> OpenObject {
         OpenObject {
             id,
             kind,
@@ -191,7 +197,9 @@ impl Default for Cache {
 
 /// The limit of open files of this process.
 fn descriptors() -> Option<usize> {
-    rustix::process::getrlimit(rustix::process::Resource::Nofile).current.and_then(|most| usize::try_from(most).ok())
+    rustix::process::getrlimit(rustix::process::Resource::Nofile)
+        .current
+        .and_then(|most| usize::try_from(most).ok())
 }
 
 impl Cache {
@@ -212,7 +220,11 @@ impl Cache {
 
     /// Enters `live` unless another thread was first; gives the one that is in. None if it does not count any
     /// more (`counts` is asked when nobody can take it out).
-    pub(super) fn put(&self, live: OpenObject, counts: impl FnOnce() -> bool) -> Option<Arc<OpenObject>> {
+    pub(super) fn put(
+        &self,
+        live: OpenObject,
+        counts: impl FnOnce() -> bool,
+    ) -> Option<Arc<OpenObject>> {
         let live = Arc::new(live);
         {
             let mut shard = self.shard(live.id).write();
@@ -237,7 +249,8 @@ impl Cache {
     /// Keeps the number of descriptors within the limit. Called for each new one, so two at a time are enough.
     fn make_room(&self, order: &mut VecDeque<Weak<OpenObject>>) {
         for _ in 0..2 {
-            if self.count.load(Ordering::Relaxed) + self.pinned.load(Ordering::Relaxed) > self.limit {
+            if self.count.load(Ordering::Relaxed) + self.pinned.load(Ordering::Relaxed) > self.limit
+            {
                 self.evict(order);
             }
         }
@@ -246,14 +259,21 @@ impl Cache {
     /// Second chance: the oldest object not used since it was last passed over goes.
     fn evict(&self, order: &mut VecDeque<Weak<OpenObject>>) {
         for _ in 0..2 * order.len() {
-            let Some(oldest) = order.pop_front() else { return };
-            let Some(live) = oldest.upgrade() else { continue };
+            let Some(oldest) = order.pop_front() else {
+                return;
+            };
+            let Some(live) = oldest.upgrade() else {
+                continue;
+            };
             if live.used.swap(false, Ordering::Relaxed) && order.len() > 1 {
                 order.push_back(oldest);
                 continue;
             }
             let mut shard = self.shard(live.id).write();
-            if shard.get(&live.id.0).is_some_and(|entered| Arc::ptr_eq(entered, &live)) {
+            if shard
+                .get(&live.id.0)
+                .is_some_and(|entered| Arc::ptr_eq(entered, &live))
+            {
                 shard.remove(&live.id.0);
                 self.count.fetch_sub(1, Ordering::Relaxed);
                 return;
@@ -285,8 +305,11 @@ impl Cache {
     /// Pins an object that loses its last name; what it has open for reading and writing is kept, else it is
     /// opened when it is needed ([`Cache::open_orphan`]): most are gone at once.
     pub(super) fn orphan(&self, id: ObjectId, pin: OwnedFd, kind: Kind) {
-        let live = self.take(id).unwrap_or_else(|| Arc::new(OpenObject::new(id, kind, pin, Err(Errno::BADF))));
-        self.orphaned.store(self.start.elapsed().as_millis() as u64, Ordering::Relaxed);
+        let live = self
+            .take(id)
+            .unwrap_or_else(|| Arc::new(OpenObject::new(id, kind, pin, Err(Errno::BADF))));
+        self.orphaned
+            .store(self.start.elapsed().as_millis() as u64, Ordering::Relaxed);
         {
             // Said under the lock: whoever forgets the last orphan takes it back under the same.
             let mut orphans = self.orphans.write();
@@ -306,9 +329,11 @@ impl Cache {
     /// Whether an orphan is being closed, or may be: the kernel says a moment after a removal that nobody has
     /// the file open.
     pub(super) fn room_may_come(&self) -> bool {
-        let age = (self.start.elapsed().as_millis() as u64).saturating_sub(self.orphaned.load(Ordering::Relaxed));
+        let age = (self.start.elapsed().as_millis() as u64)
+            .saturating_sub(self.orphaned.load(Ordering::Relaxed));
         self.closing.load(Ordering::Acquire) > 0
-            || self.any_orphan.load(Ordering::Acquire) && u128::from(age) < ORPHAN_FORGOTTEN.as_millis()
+            || self.any_orphan.load(Ordering::Acquire)
+                && u128::from(age) < ORPHAN_FORGOTTEN.as_millis()
     }
 
     /// Opens a pinned object for reading and writing. Files and directories only: a FIFO would wait for its
@@ -320,9 +345,16 @@ impl Cache {
             _ => return Ok(pinned),
         };
         let mut orphans = self.orphans.write();
-        let Some(place) = orphans.pinned.get_mut(&pinned.id.0) else { return Err(Errno::STALE) };
+        let Some(place) = orphans.pinned.get_mut(&pinned.id.0) else {
+            return Err(Errno::STALE);
+        };
         if !place.flushable() {
-            *place = Arc::new(OpenObject::new(pinned.id, pinned.kind, sys::reopen(pinned.as_fd(), flags)?, Ok(())));
+            *place = Arc::new(OpenObject::new(
+                pinned.id,
+                pinned.kind,
+                sys::reopen(pinned.as_fd(), flags)?,
+                Ok(()),
+            ));
         }
         Ok(place.clone())
     }
@@ -338,7 +370,8 @@ impl Cache {
         self.closing.fetch_add(1, Ordering::AcqRel);
         let mut orphans = self.orphans.write();
         let gone = orphans.pinned.remove(&id.0);
-        self.pinned.fetch_sub(usize::from(gone.is_some()), Ordering::Relaxed);
+        self.pinned
+            .fetch_sub(usize::from(gone.is_some()), Ordering::Relaxed);
         if orphans.pinned.is_empty() {
             self.any_orphan.store(false, Ordering::Release);
             orphans.pinned.shrink_to(64);

@@ -21,7 +21,10 @@ pub struct Held<'a> {
 
 impl Default for Locks {
     fn default() -> Self {
-        Locks { shards: (0..LOCK_SHARDS).map(|_| Mutex::new(())).collect(), waiting: AtomicUsize::new(0) }
+        Locks {
+            shards: (0..LOCK_SHARDS).map(|_| Mutex::new(())).collect(),
+            waiting: AtomicUsize::new(0),
+        }
     }
 }
 
@@ -46,17 +49,29 @@ impl Locks {
 
     /// Locks one object.
     pub fn one(&self, id: ObjectId) -> Held<'_> {
-        Held { _guards: [Some(self.lock(Self::shard(id))), None, None, None] }
+        Held {
+            _guards: [Some(self.lock(Self::shard(id))), None, None, None],
+        }
     }
 
     /// Locks one object if nobody holds it.
     pub fn try_one(&self, id: ObjectId) -> Option<Held<'_>> {
-        Some(Held { _guards: [Some(self.shards[Self::shard(id)].try_lock()?), None, None, None] })
+        Some(Held {
+            _guards: [
+                Some(self.shards[Self::shard(id)].try_lock()?),
+                None,
+                None,
+                None,
+            ],
+        })
     }
 
     /// Locks up to four objects; ids may repeat.
     pub fn many(&self, ids: &[ObjectId]) -> Held<'_> {
-        assert!(ids.len() <= 4, "no operation touches more than four objects");
+        assert!(
+            ids.len() <= 4,
+            "no operation touches more than four objects"
+        );
         let mut shards = [usize::MAX; 4];
         for (slot, id) in shards.iter_mut().zip(ids) {
             *slot = Self::shard(*id);

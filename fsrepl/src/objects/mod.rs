@@ -64,7 +64,11 @@ impl Objects {
     pub fn new(root: OwnedFd) -> Sys<Objects> {
         let stat = rustix::fs::fstat(&root)?;
         let handle = sys::name_to_handle(root.as_fd(), c"")?;
-        Ok(Objects::over(root, Table::new(stat.st_dev), Entry::new(handle, &stat, ObjectId::ROOT)))
+        Ok(Objects::over(
+            root,
+            Table::new(stat.st_dev),
+            Entry::new(handle, &stat, ObjectId::ROOT),
+        ))
     }
 
     /// Starts with what the table in `hidden` (the hidden directory) knows, which one engine at a time can have open.
@@ -73,7 +77,11 @@ impl Objects {
         let stat = rustix::fs::fstat(&root)?;
         let handle = sys::name_to_handle(root.as_fd(), c"")?;
         let (store, meta) = store::Store::open(hidden, &handle)?;
-        Ok(Objects::over(root, Table::over(stat.st_dev, store, meta)?, Entry::new(handle, &stat, ObjectId::ROOT)))
+        Ok(Objects::over(
+            root,
+            Table::over(stat.st_dev, store, meta)?,
+            Entry::new(handle, &stat, ObjectId::ROOT),
+        ))
     }
 
     fn over(root: OwnedFd, table: Table, entry: Entry) -> Objects {
@@ -115,15 +123,23 @@ impl Objects {
     fn open_object(&self, id: ObjectId, entry: &Entry) -> Sys<OpenObject> {
         let live = |fd, writable| OpenObject::new(id, entry.kind, fd, writable);
         credentials::as_root();
-        let open = |flags| sys::open_by_handle(self.root.as_fd(), &entry.handle, flags | libc::O_NOFOLLOW | libc::O_NONBLOCK);
+        let open = |flags| {
+            sys::open_by_handle(
+                self.root.as_fd(),
+                &entry.handle,
+                flags | libc::O_NOFOLLOW | libc::O_NONBLOCK,
+            )
+        };
         match entry.kind {
             Kind::File => match open(libc::O_RDWR) {
                 Ok(fd) => Ok(live(fd, Ok(()))),
                 // An append-only inode opens for writing only with O_APPEND, an immutable one not at all.
-                Err(why @ (Errno::PERM | Errno::ROFS | Errno::ACCESS)) => match open(libc::O_RDWR | libc::O_APPEND) {
-                    Ok(fd) => Ok(live(fd, Ok(())).appending()),
-                    Err(_) => Ok(live(open(libc::O_RDONLY)?, Err(why))),
-                },
+                Err(why @ (Errno::PERM | Errno::ROFS | Errno::ACCESS)) => {
+                    match open(libc::O_RDWR | libc::O_APPEND) {
+                        Ok(fd) => Ok(live(fd, Ok(())).appending()),
+                        Err(_) => Ok(live(open(libc::O_RDONLY)?, Err(why))),
+                    }
+                }
                 Err(why) => Err(why),
             },
             Kind::Directory => Ok(live(open(libc::O_RDONLY | libc::O_DIRECTORY)?, Ok(()))),
@@ -144,7 +160,9 @@ impl Objects {
             let entry = self.table.get(id).ok_or(Errno::STALE)?;
             let live = self.open_object(id, &entry)?;
             // It may have been closed meanwhile because it can be opened in another way than before.
-            if let Some(live) = self.live.put(live, || self.table.look(id, |now| now.closed) == Some(entry.closed)) {
+            if let Some(live) = self.live.put(live, || {
+                self.table.look(id, |now| now.closed) == Some(entry.closed)
+            }) {
                 return Ok(live);
             }
         }
@@ -152,7 +170,9 @@ impl Objects {
 
     /// Adopts a descriptor that was just opened for a new object (readable and writable for files).
     pub fn adopt(&self, id: ObjectId, kind: Kind, fd: OwnedFd) -> Arc<OpenObject> {
-        self.live.put(OpenObject::new(id, kind, fd, Ok(())), || true).expect("a descriptor of its own counts")
+        self.live
+            .put(OpenObject::new(id, kind, fd, Ok(())), || true)
+            .expect("a descriptor of its own counts")
     }
 
     /// The permission bits of `id` are about to change: what is known of them no longer counts.
@@ -175,9 +195,18 @@ impl Objects {
         }
         let entry = self.table.get(id).ok_or(Errno::STALE)?;
         credentials::as_root();
-        let fd = sys::open_by_handle(self.root.as_fd(), &entry.handle, libc::O_PATH | libc::O_NOFOLLOW)?;
+        let fd = sys::open_by_handle(
+            self.root.as_fd(),
+            &entry.handle,
+            libc::O_PATH | libc::O_NOFOLLOW,
+        )?;
         // Not cached: a walk over millions of files must not push out what the application has open.
-        Ok(Arc::new(OpenObject::new(id, entry.kind, fd, Err(Errno::BADF))))
+        Ok(Arc::new(OpenObject::new(
+            id,
+            entry.kind,
+            fd,
+            Err(Errno::BADF),
+        )))
     }
 
     /// The object open for reading, without a place among what the application has open: for a walk over many.
@@ -193,7 +222,12 @@ impl Objects {
         };
         credentials::as_root();
         let fd = sys::open_by_handle(self.root.as_fd(), &entry.handle, flags | libc::O_NOFOLLOW)?;
-        Ok(Arc::new(OpenObject::new(id, entry.kind, fd, Err(Errno::PERM))))
+        Ok(Arc::new(OpenObject::new(
+            id,
+            entry.kind,
+            fd,
+            Err(Errno::PERM),
+        )))
     }
 
     /// Attributes as applications must see them: a decided but not yet written modification time included.
@@ -214,12 +248,19 @@ impl Objects {
         if id == ObjectId::ROOT && stat.st_nlink > 2 {
             credentials::as_root();
             let hidden = rustix::fs::statat(&*self.root, HIDDEN, AtFlags::SYMLINK_NOFOLLOW);
-            stat.st_nlink -= u64::from(hidden.is_ok_and(|stat| Kind::of(stat.st_mode) == Kind::Directory));
+            stat.st_nlink -=
+                u64::from(hidden.is_ok_and(|stat| Kind::of(stat.st_mode) == Kind::Directory));
         }
     }
 
     /// Id of what `name` in `dir` is, given its attributes; learnt now if it was not known.
-    pub fn identify(&self, dir: BorrowedFd<'_>, parent: ObjectId, name: &CStr, stat: &Stat) -> Sys<ObjectId> {
+    pub fn identify(
+        &self,
+        dir: BorrowedFd<'_>,
+        parent: ObjectId,
+        name: &CStr,
+        stat: &Stat,
+    ) -> Sys<ObjectId> {
         self.identify_after(dir, parent, name, stat, || Ok(false))
     }
 
@@ -239,7 +280,13 @@ impl Objects {
             }
             let handle = sys::name_to_handle(dir, name)?;
             let local = before()?;
-            if let Some(id) = self.table.learn(Entry { local, ..Entry::new(handle, stat, parent) }, trims)? {
+            if let Some(id) = self.table.learn(
+                Entry {
+                    local,
+                    ..Entry::new(handle, stat, parent)
+                },
+                trims,
+            )? {
                 return Ok(id);
             }
         }
@@ -248,19 +295,32 @@ impl Objects {
     /// Id of what `name` in `dir` is, given its attributes, if it is known. What only the table on disk says of an
     /// inode number is verified: a crash may have lost that the object was removed, and the number is another's. An empty
     /// name is `dir` itself.
-    pub fn known(&self, dir: BorrowedFd<'_>, parent: ObjectId, name: &CStr, stat: &Stat) -> Sys<Option<ObjectId>> {
+    pub fn known(
+        &self,
+        dir: BorrowedFd<'_>,
+        parent: ObjectId,
+        name: &CStr,
+        stat: &Stat,
+    ) -> Sys<Option<ObjectId>> {
         if stat.st_dev != self.table.device() {
             return Err(Errno::XDEV);
         }
-        let Some(id) = self.table.by_inode(stat.st_ino) else { return Ok(None) };
+        let Some(id) = self.table.by_inode(stat.st_ino) else {
+            return Ok(None);
+        };
         if self.table.look(id, |entry| entry.verified) == Some(true) {
             return Ok(Some(id));
         }
-        if self.table.verify(id, &sys::name_to_handle(dir, name)?, parent) {
+        if self
+            .table
+            .verify(id, &sys::name_to_handle(dir, name)?, parent)
+        {
             return Ok(Some(id));
         }
         // Is it still the name of that inode? Otherwise the handle says nothing of the object.
-        if rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH)?.st_ino != stat.st_ino {
+        if rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH)?.st_ino
+            != stat.st_ino
+        {
             return Err(Errno::NOENT);
         }
         tracing::debug!(%id, inode = stat.st_ino, "an object went in a crash");
@@ -275,17 +335,29 @@ impl Objects {
 
     /// Where this secondary makes what gets its name later: [`ObjectId::NAMELESS`]. What an earlier session left there goes.
     pub fn take_nameless(&self) -> Sys<()> {
-        let Some(dir) = self.unnamed.emptied()? else { return Ok(()) };
+        let Some(dir) = self.unnamed.emptied()? else {
+            return Ok(());
+        };
         let stat = rustix::fs::fstat(dir)?;
         let handle = sys::name_to_handle(dir, c"")?;
-        self.table.insert(ObjectId::NAMELESS, Entry { local: true, ..Entry::new(handle, &stat, ObjectId::ROOT) });
+        self.table.insert(
+            ObjectId::NAMELESS,
+            Entry {
+                local: true,
+                ..Entry::new(handle, &stat, ObjectId::ROOT)
+            },
+        );
         Ok(())
     }
 
     /// The primary removed this directory, which is not empty here. What is left in it was excluded, on this node alone, and goes
     /// with it; where nothing is excluded, this is another tree than the primary's.
     pub fn remove_leftovers(&self, dir: impl AsFd, name: &CStr) -> Sys<()> {
-        if self.has_leftovers.load(SeqCst) { self.unnamed.swallow(dir, name) } else { Err(Errno::NOTEMPTY) }
+        if self.has_leftovers.load(SeqCst) {
+            self.unnamed.swallow(dir, name)
+        } else {
+            Err(Errno::NOTEMPTY)
+        }
     }
 
     /// To be called before the last name of a file goes: where descriptors are short it gets a hidden one.
@@ -307,7 +379,11 @@ impl Objects {
     pub fn orphan(&self, id: ObjectId, inode: u64, pin: OwnedFd) {
         self.table.unlink_inode(inode, id);
         if !self.unnamed.has(id) {
-            self.live.orphan(id, pin, self.table.get(id).map_or(Kind::File, |entry| entry.kind));
+            self.live.orphan(
+                id,
+                pin,
+                self.table.get(id).map_or(Kind::File, |entry| entry.kind),
+            );
         }
         self.times.take(id);
     }
@@ -318,7 +394,9 @@ impl Objects {
             // Asked before: room that came meanwhile is worth one more attempt.
             let may_come = self.live.room_may_come();
             match act() {
-                Err(Errno::NOSPC | Errno::DQUOT) if may_come => std::thread::sleep(std::time::Duration::from_millis(1)),
+                Err(Errno::NOSPC | Errno::DQUOT) if may_come => {
+                    std::thread::sleep(std::time::Duration::from_millis(1))
+                }
                 other => return other,
             }
         }
@@ -381,7 +459,9 @@ impl Objects {
 
     /// The same, when the caller holds the object's lock.
     pub fn write_time_locked(&self, id: ObjectId) -> Sys<()> {
-        let Some(stamp) = self.times.take(id) else { return Ok(()) };
+        let Some(stamp) = self.times.take(id) else {
+            return Ok(());
+        };
         let live = self.any_fd(id)?;
         // Mostly the kernel stamped the file with the same tick; writing it again would only move ctime.
         let stat = rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH)?;
@@ -419,15 +499,27 @@ impl Objects {
 /// Sets the modification time only.
 pub fn set_mtime(fd: BorrowedFd<'_>, stamp: Stamp) -> Sys<()> {
     use rustix::fs::{Timespec, Timestamps, UTIME_OMIT};
-    let omit = Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT as _ };
-    let times = Timestamps { last_access: omit, last_modification: Timespec { tv_sec: stamp.sec, tv_nsec: stamp.nsec as _ } };
+    let omit = Timespec {
+        tv_sec: 0,
+        tv_nsec: UTIME_OMIT as _,
+    };
+    let times = Timestamps {
+        last_access: omit,
+        last_modification: Timespec {
+            tv_sec: stamp.sec,
+            tv_nsec: stamp.nsec as _,
+        },
+    };
     credentials::as_root();
     rustix::fs::utimensat(fd, c"", &times, AtFlags::EMPTY_PATH)
 }
 
 /// Modification time out of attributes.
 pub fn mtime(stat: &Stat) -> Stamp {
-    Stamp { sec: stat.st_mtime, nsec: stat.st_mtime_nsec as u32 }
+    Stamp {
+        sec: stat.st_mtime,
+        nsec: stat.st_mtime_nsec as u32,
+    }
 }
 
 #[cfg(test)]
@@ -447,7 +539,9 @@ mod tests {
                 let (objects, pin) = (&objects, &pin);
                 threads.spawn(move || {
                     for id in (first..first + 20_000).map(ObjectId) {
-                        objects.live.orphan(id, pin.try_clone().unwrap(), Kind::File);
+                        objects
+                            .live
+                            .orphan(id, pin.try_clone().unwrap(), Kind::File);
                         assert!(objects.live.forget_orphan(id), "{id} is not forgotten");
                     }
                 });
@@ -462,14 +556,21 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         std::fs::create_dir(temp.path().join("dir")).unwrap();
         let flags = rustix::fs::OFlags::RDONLY | rustix::fs::OFlags::DIRECTORY;
-        let open = |path: std::path::PathBuf| rustix::fs::open(path, flags, rustix::fs::Mode::empty()).unwrap();
+        let open = |path: std::path::PathBuf| {
+            rustix::fs::open(path, flags, rustix::fs::Mode::empty()).unwrap()
+        };
         let objects = Objects::new(open(temp.path().into())).unwrap();
         let dir = open(temp.path().join("dir"));
         let stat = rustix::fs::fstat(&dir).unwrap();
         let lost = ObjectId(100);
         let handle = objects.table.get(ObjectId::ROOT).unwrap().handle;
-        objects.table.insert(lost, Entry::stored(handle, stat.st_ino, Kind::Directory, ObjectId::ROOT));
-        let id = objects.identify(dir.as_fd(), ObjectId::ROOT, c"", &stat).unwrap();
+        objects.table.insert(
+            lost,
+            Entry::stored(handle, stat.st_ino, Kind::Directory, ObjectId::ROOT),
+        );
+        let id = objects
+            .identify(dir.as_fd(), ObjectId::ROOT, c"", &stat)
+            .unwrap();
         assert!(id != lost && objects.table.get(lost).is_none());
     }
 
@@ -478,14 +579,24 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         std::fs::write(temp.path().join("file"), "").unwrap();
         let flags = rustix::fs::OFlags::RDONLY | rustix::fs::OFlags::DIRECTORY;
-        let objects = Objects::new(rustix::fs::open(temp.path(), flags, rustix::fs::Mode::empty()).unwrap()).unwrap();
+        let objects =
+            Objects::new(rustix::fs::open(temp.path(), flags, rustix::fs::Mode::empty()).unwrap())
+                .unwrap();
         let stat = rustix::fs::statat(objects.root(), c"file", AtFlags::empty()).unwrap();
-        let id = objects.identify(objects.root(), ObjectId::ROOT, c"file", &stat).unwrap();
+        let id = objects
+            .identify(objects.root(), ObjectId::ROOT, c"file", &stat)
+            .unwrap();
         // As `live` does it, with a close by another thread between opening and entering.
         let entry = objects.table.get(id).unwrap();
         let opened = objects.open_object(id, &entry).unwrap();
         objects.close(id);
-        assert!(objects.live.put(opened, || objects.table.look(id, |now| now.closed) == Some(entry.closed)).is_none());
+        assert!(
+            objects
+                .live
+                .put(opened, || objects.table.look(id, |now| now.closed)
+                    == Some(entry.closed))
+                .is_none()
+        );
         assert!(objects.live(id).is_ok());
     }
 }

@@ -29,7 +29,10 @@ impl Outside {
     pub fn met(&self, id: ObjectId, dir: ObjectId, name: &OsStr) {
         let mut names = self.names.lock();
         let names = names.entry(id.0).or_default();
-        if !names.iter().any(|(parent, known)| *parent == dir && known == name) {
+        if !names
+            .iter()
+            .any(|(parent, known)| *parent == dir && known == name)
+        {
             names.push((dir, name.to_owned()));
         }
     }
@@ -37,7 +40,9 @@ impl Outside {
     /// It has lost that name.
     pub fn lost(&self, id: ObjectId, dir: ObjectId, name: &OsStr) {
         let mut names = self.names.lock();
-        let Some(left) = names.get_mut(&id.0) else { return };
+        let Some(left) = names.get_mut(&id.0) else {
+            return;
+        };
         left.retain(|(parent, known)| *parent != dir || known != name);
         if left.is_empty() {
             names.remove(&id.0);

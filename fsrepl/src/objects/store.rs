@@ -8,7 +8,10 @@ use crate::panics::contain;
 use crate::sys::Handle;
 use parking_lot::RwLock;
 use redb::backends::FileBackend;
-use redb::{Database, Durability, ReadableDatabase, ReadableTable, ReadableTableMetadata, Table, TableDefinition, WriteTransaction};
+use redb::{
+    Database, Durability, ReadableDatabase, ReadableTable, ReadableTableMetadata, Table,
+    TableDefinition, WriteTransaction,
+};
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{FallocateFlags, Mode, OFlags, fallocate, openat, renameat};
 use rustix::io::Errno;
@@ -41,7 +44,11 @@ pub struct Meta {
 
 impl Default for Meta {
     fn default() -> Self {
-        Meta { floor: ObjectId(0), next: ObjectId::FIRST, incarnation: Uuid::nil() }
+        Meta {
+            floor: ObjectId(0),
+            next: ObjectId::FIRST,
+            incarnation: Uuid::nil(),
+        }
     }
 }
 
@@ -64,11 +71,18 @@ impl Open {
     /// Takes room for what the file may need soon: a full disk must not keep a few changes from being written, when
     /// nothing new can be made anyway.
     fn hold_room(&self) {
-        let Ok(length) = self.file.metadata().map(|metadata| metadata.len()) else { return };
+        let Ok(length) = self.file.metadata().map(|metadata| metadata.len()) else {
+            return;
+        };
         if length == self.held.load(Relaxed) {
             return;
         }
-        match fallocate(&self.file, FallocateFlags::KEEP_SIZE, 0, length + OBJECTS_ROOM) {
+        match fallocate(
+            &self.file,
+            FallocateFlags::KEEP_SIZE,
+            0,
+            length + OBJECTS_ROOM,
+        ) {
             Ok(()) | Err(Errno::OPNOTSUPP) => self.held.store(length, Relaxed),
             Err(why) => tracing::debug!(%why, "no room in reserve for the table of objects"),
         }
@@ -95,8 +109,13 @@ fn failed(why: impl Into<redb::Error>) -> io::Error {
         | redb::Error::RepairAborted
         | redb::Error::TableTypeMismatch { .. }
         | redb::Error::TableIsMultimap(_)
-        | redb::Error::TypeDefinitionChanged { .. }) => io::Error::new(io::ErrorKind::InvalidData, why.to_string()),
-        redb::Error::DatabaseAlreadyOpen => io::Error::new(io::ErrorKind::ResourceBusy, "another engine has the table of objects open"),
+        | redb::Error::TypeDefinitionChanged { .. }) => {
+            io::Error::new(io::ErrorKind::InvalidData, why.to_string())
+        }
+        redb::Error::DatabaseAlreadyOpen => io::Error::new(
+            io::ErrorKind::ResourceBusy,
+            "another engine has the table of objects open",
+        ),
         why => io::Error::other(why.to_string()),
     }
 }
@@ -107,7 +126,14 @@ impl Store {
     pub fn open(dir: impl AsFd, root: &Handle) -> io::Result<(Store, Meta)> {
         let dir = rustix::io::fcntl_dupfd_cloexec(dir, 0)?;
         let (open, meta) = open_or_begin(&dir, root)?;
-        Ok((Store { dir, root: root.clone(), open: RwLock::new(Some(open)) }, meta))
+        Ok((
+            Store {
+                dir,
+                root: root.clone(),
+                open: RwLock::new(Some(open)),
+            },
+            meta,
+        ))
     }
 
     /// After a failure nothing can be read or written until the database is opened again. What was not made
@@ -123,20 +149,35 @@ impl Store {
         Ok(meta)
     }
 
-    fn read<T>(&self, read: impl FnOnce(&redb::ReadTransaction) -> Result<T, redb::Error>) -> io::Result<T> {
+    fn read<T>(
+        &self,
+        read: impl FnOnce(&redb::ReadTransaction) -> Result<T, redb::Error>,
+    ) -> io::Result<T> {
         let open = self.open.read();
-        let open = open.as_ref().ok_or_else(|| io::Error::other("the table of objects is closed"))?;
+        let open = open
+            .as_ref()
+            .ok_or_else(|| io::Error::other("the table of objects is closed"))?;
         sound(|| read(&open.database.begin_read().map_err(failed)?).map_err(failed))
     }
 
     /// The object, if it is there and whole.
     pub fn get(&self, id: ObjectId) -> io::Result<Option<Entry>> {
-        self.read(|read| Ok(read.open_table(OBJECTS)?.get(id.0)?.and_then(|value| decode(id, value.value()))))
+        self.read(|read| {
+            Ok(read
+                .open_table(OBJECTS)?
+                .get(id.0)?
+                .and_then(|value| decode(id, value.value())))
+        })
     }
 
     /// The object that had this inode number last.
     pub fn by_inode(&self, inode: u64) -> io::Result<Option<ObjectId>> {
-        self.read(|read| Ok(read.open_table(INODES)?.get(inode)?.map(|id| ObjectId(id.value()))))
+        self.read(|read| {
+            Ok(read
+                .open_table(INODES)?
+                .get(inode)?
+                .map(|id| ObjectId(id.value())))
+        })
     }
 
     /// Number of objects.
@@ -146,7 +187,14 @@ impl Store {
 
     /// The first object from `id` on.
     pub fn first_from(&self, id: ObjectId) -> io::Result<Option<ObjectId>> {
-        self.read(|read| Ok(read.open_table(OBJECTS)?.range(id.0..)?.next().transpose()?.map(|(id, _)| ObjectId(id.value()))))
+        self.read(|read| {
+            Ok(read
+                .open_table(OBJECTS)?
+                .range(id.0..)?
+                .next()
+                .transpose()?
+                .map(|(id, _)| ObjectId(id.value())))
+        })
     }
 
     /// All objects of a range.
@@ -162,14 +210,26 @@ impl Store {
         })
     }
 
-    fn change<T>(&self, durable: bool, change: impl FnOnce(&WriteTransaction) -> Result<T, redb::Error>) -> io::Result<T> {
+    fn change<T>(
+        &self,
+        durable: bool,
+        change: impl FnOnce(&WriteTransaction) -> Result<T, redb::Error>,
+    ) -> io::Result<T> {
         // It may grow, and may be opened anew, in a thread that acts for a user.
         credentials::as_root();
         let open = self.open.read();
-        let open = open.as_ref().ok_or_else(|| io::Error::other("the table of objects is closed"))?;
+        let open = open
+            .as_ref()
+            .ok_or_else(|| io::Error::other("the table of objects is closed"))?;
         let outcome = sound(|| {
             let mut write = open.database.begin_write().map_err(failed)?;
-            write.set_durability(if durable { Durability::Immediate } else { Durability::None }).map_err(failed)?;
+            write
+                .set_durability(if durable {
+                    Durability::Immediate
+                } else {
+                    Durability::None
+                })
+                .map_err(failed)?;
             // Opening after a crash must not walk through everything.
             write.set_quick_repair(durable);
             let outcome = change(&write).map_err(failed)?;
@@ -192,14 +252,21 @@ impl Store {
             }
             let mut replaced = Vec::new();
             for (id, entry) in batch.put {
-                let before = objects.insert(id.0, &*encode(*id, entry))?.and_then(|value| decode(*id, value.value()));
+                let before = objects
+                    .insert(id.0, &*encode(*id, entry))?
+                    .and_then(|value| decode(*id, value.value()));
                 if let Some(before) = before.filter(|before| before.inode != entry.inode) {
                     unlink(&mut inodes, before.inode, *id)?;
                 }
-                let other = inodes.insert(entry.inode, id.0)?.map(|other| ObjectId(other.value()));
+                let other = inodes
+                    .insert(entry.inode, id.0)?
+                    .map(|other| ObjectId(other.value()));
                 if let Some(other) = other.filter(|other| other != id) {
                     let same = |entry: Entry| entry.inode;
-                    let inode = objects.get(other.0)?.and_then(|value| decode(other, value.value())).map(same);
+                    let inode = objects
+                        .get(other.0)?
+                        .and_then(|value| decode(other, value.value()))
+                        .map(same);
                     if inode == Some(entry.inode) {
                         objects.remove(other.0)?;
                         replaced.push(other);
@@ -213,7 +280,9 @@ impl Store {
 
     /// Forgets all objects above `floor`; durable with the next durable batch.
     pub fn forget_above(&self, floor: ObjectId) -> io::Result<()> {
-        let Some(first) = floor.0.checked_add(1) else { return Ok(()) };
+        let Some(first) = floor.0.checked_add(1) else {
+            return Ok(());
+        };
         self.change(false, |write| {
             let (mut objects, mut inodes) = (write.open_table(OBJECTS)?, write.open_table(INODES)?);
             let mut gone = Vec::new();
@@ -221,7 +290,8 @@ impl Store {
                 gone.extend(decode(ObjectId(id), value).map(|entry| (ObjectId(id), entry.inode)));
                 false
             })?;
-            gone.into_iter().try_for_each(|(id, inode)| unlink(&mut inodes, inode, id))
+            gone.into_iter()
+                .try_for_each(|(id, inode)| unlink(&mut inodes, inode, id))
         })
     }
 
@@ -238,14 +308,24 @@ impl Store {
 type ObjectRows<'a> = Table<'a, u64, &'static [u8]>;
 type Inodes<'a> = Table<'a, u64, u64>;
 
-fn remove(objects: &mut ObjectRows<'_>, inodes: &mut Inodes<'_>, id: ObjectId) -> Result<(), redb::Error> {
-    let inode = objects.remove(id.0)?.and_then(|value| decode(id, value.value())).map(|entry| entry.inode);
+fn remove(
+    objects: &mut ObjectRows<'_>,
+    inodes: &mut Inodes<'_>,
+    id: ObjectId,
+) -> Result<(), redb::Error> {
+    let inode = objects
+        .remove(id.0)?
+        .and_then(|value| decode(id, value.value()))
+        .map(|entry| entry.inode);
     inode.map_or(Ok(()), |inode| unlink(inodes, inode, id))
 }
 
 /// The inode number may already be a younger object's.
 fn unlink(inodes: &mut Inodes<'_>, inode: u64, id: ObjectId) -> Result<(), redb::Error> {
-    if inodes.get(inode)?.is_some_and(|present| present.value() == id.0) {
+    if inodes
+        .get(inode)?
+        .is_some_and(|present| present.value() == id.0)
+    {
         inodes.remove(inode)?;
     }
     Ok(())
@@ -253,7 +333,12 @@ fn unlink(inodes: &mut Inodes<'_>, inode: u64, id: ObjectId) -> Result<(), redb:
 
 /// The database panics over some of what it does not understand: that is damage, and nothing of ours is touched by it.
 fn sound<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    contain(work).unwrap_or_else(|| Err(io::Error::new(io::ErrorKind::InvalidData, "it makes no sense")))
+    contain(work).unwrap_or_else(|| {
+        Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "it makes no sense",
+        ))
+    })
 }
 
 fn open_or_begin(dir: &OwnedFd, root: &Handle) -> io::Result<(Open, Meta)> {
@@ -279,7 +364,11 @@ fn open_one(dir: &OwnedFd, root: &Handle) -> io::Result<(Open, Meta)> {
     let own = file.try_clone()?;
     let mut builder = Database::builder();
     builder.set_cache_size(OBJECTS_CACHE);
-    let database = sound(|| builder.create_with_backend(FileBackend::new(file).map_err(failed)?).map_err(failed))?;
+    let database = sound(|| {
+        builder
+            .create_with_backend(FileBackend::new(file).map_err(failed)?)
+            .map_err(failed)
+    })?;
     if new {
         let mut write = database.begin_write().map_err(failed)?;
         write.set_quick_repair(true);
@@ -289,7 +378,11 @@ fn open_one(dir: &OwnedFd, root: &Handle) -> io::Result<(Open, Meta)> {
         rustix::fs::fsync(dir)?;
     }
     let meta = read_meta(&database, root)?;
-    let open = Open { database, file: own, held: AtomicU64::new(0) };
+    let open = Open {
+        database,
+        file: own,
+        held: AtomicU64::new(0),
+    };
     open.hold_room();
     Ok((open, meta))
 }
@@ -302,7 +395,11 @@ fn prepare(write: &WriteTransaction, meta: &Meta) -> Result<(), redb::Error> {
 
 fn write_meta(write: &WriteTransaction, meta: &Meta) -> Result<(), redb::Error> {
     let mut table = write.open_table(META)?;
-    for (key, value) in [("schema", SCHEMA), ("floor", meta.floor.0), ("next", meta.next.0)] {
+    for (key, value) in [
+        ("schema", SCHEMA),
+        ("floor", meta.floor.0),
+        ("next", meta.next.0),
+    ] {
         table.insert(key, &value.to_le_bytes()[..])?;
     }
     table.insert("incarnation", &meta.incarnation.as_bytes()[..])?;
@@ -310,7 +407,9 @@ fn write_meta(write: &WriteTransaction, meta: &Meta) -> Result<(), redb::Error> 
 }
 
 fn write_root(write: &WriteTransaction, root: &Handle) -> Result<(), redb::Error> {
-    write.open_table(META)?.insert("root", &*handle_bytes(root))?;
+    write
+        .open_table(META)?
+        .insert("root", &*handle_bytes(root))?;
     Ok(())
 }
 
@@ -330,17 +429,36 @@ fn read_meta(database: &Database, root: &Handle) -> io::Result<Meta> {
     read.open_table(OBJECTS).map_err(missing)?;
     read.open_table(INODES).map_err(missing)?;
     let table = read.open_table(META).map_err(missing)?;
-    let get = |key: &str| table.get(key).map_err(failed)?.map(|value| value.value().to_vec()).ok_or_else(|| damaged("a field is missing"));
-    let number = |key: &str| Ok(u64::from_le_bytes(get(key)?.try_into().map_err(|_| damaged("a field is none"))?)) as io::Result<u64>;
+    let get = |key: &str| {
+        table
+            .get(key)
+            .map_err(failed)?
+            .map(|value| value.value().to_vec())
+            .ok_or_else(|| damaged("a field is missing"))
+    };
+    let number = |key: &str| {
+        Ok(u64::from_le_bytes(
+            get(key)?
+                .try_into()
+                .map_err(|_| damaged("a field is none"))?,
+        )) as io::Result<u64>
+    };
     if number("schema")? != SCHEMA {
         return Err(damaged("it is of another version"));
     }
     if get("root")? != handle_bytes(root) {
         return Err(damaged("it is another directory's"));
     }
-    let id = |key: &str| ObjectId::told(number(key)?).ok_or_else(|| damaged("it names ids that nobody gave"));
-    let incarnation = Uuid::from_slice(&get("incarnation")?).map_err(|_| damaged("a field is none"))?;
-    Ok(Meta { floor: id("floor")?, next: id("next")?.max(ObjectId::FIRST), incarnation })
+    let id = |key: &str| {
+        ObjectId::told(number(key)?).ok_or_else(|| damaged("it names ids that nobody gave"))
+    };
+    let incarnation =
+        Uuid::from_slice(&get("incarnation")?).map_err(|_| damaged("a field is none"))?;
+    Ok(Meta {
+        floor: id("floor")?,
+        next: id("next")?.max(ObjectId::FIRST),
+        incarnation,
+    })
 }
 
 /// Bytes of a value before the handle: digest, kind, parent, inode, type of the handle.
@@ -393,5 +511,10 @@ fn decode(id: ObjectId, value: &[u8]) -> Option<Entry> {
         _ => return None,
     };
     let handle = Handle::from_parts(i32::from_le_bytes(*handle_type), handle)?;
-    Some(Entry::stored(handle, u64::from_le_bytes(*inode), kind, ObjectId(u64::from_le_bytes(*parent))))
+    Some(Entry::stored(
+        handle,
+        u64::from_le_bytes(*inode),
+        kind,
+        ObjectId(u64::from_le_bytes(*parent)),
+    ))
 }

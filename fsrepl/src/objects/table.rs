@@ -201,7 +201,9 @@ impl Table {
 
     /// Reads from disk; after a failure once more, when whoever met it has opened the database again.
     fn read<T: Default>(&self, read: impl Fn(&Store) -> io::Result<T>) -> T {
-        let Some(store) = &self.store else { return T::default() };
+        let Some(store) = &self.store else {
+            return T::default();
+        };
         read(store).unwrap_or_else(|_| {
             let _nobody_writes = self.writer.lock();
             read(store).unwrap_or_else(|why| {
@@ -248,7 +250,13 @@ impl Table {
             return Some(ObjectId(*id));
         }
         let id = self.read(|store| store.by_inode(inode))?;
-        if !self.load(id) || self.entries(id).read().get(&id.0).is_none_or(|entry| entry.inode != inode || entry.nameless) {
+        if !self.load(id)
+            || self
+                .entries(id)
+                .read()
+                .get(&id.0)
+                .is_none_or(|entry| entry.inode != inode || entry.nameless)
+        {
             return None;
         }
         inodes.insert(inode, id.0);
@@ -265,7 +273,10 @@ impl Table {
         let id = match id {
             Some(id) => id,
             None if next >= OBJECT_IDS => {
-                tracing::error!(next, "no ids are left for new objects: the table of objects is damaged");
+                tracing::error!(
+                    next,
+                    "no ids are left for new objects: the table of objects is damaged"
+                );
                 return Err(Errno::OVERFLOW);
             }
             None => ObjectId(next),
@@ -275,10 +286,22 @@ impl Table {
             self.locals.store(1, Relaxed);
         }
         if entry.lasts() {
-            self.note_in(&mut changes, id, if id.0 >= next { EntryChange::New } else { EntryChange::Put });
+            self.note_in(
+                &mut changes,
+                id,
+                if id.0 >= next {
+                    EntryChange::New
+                } else {
+                    EntryChange::Put
+                },
+            );
         }
         entry.closed = self.closings.load(Relaxed);
-        let before = self.entries(id).write().insert(id.0, entry).map(|before| before.inode);
+        let before = self
+            .entries(id)
+            .write()
+            .insert(id.0, entry)
+            .map(|before| before.inode);
         if before.is_none() {
             self.count.fetch_add(1, Relaxed);
         }
@@ -291,7 +314,9 @@ impl Table {
         let before = {
             let mut inodes = self.inodes(inode).lock();
             inodes.insert(inode, id.0);
-            self.enter(Some(id), entry).ok().and_then(|(_, before)| before)
+            self.enter(Some(id), entry)
+                .ok()
+                .and_then(|(_, before)| before)
         };
         if let Some(before) = before.filter(|before| *before != inode) {
             self.forget_inode(before, id);
@@ -401,7 +426,10 @@ impl Table {
 
     /// The object in memory with this inode number.
     pub fn met(&self, inode: u64) -> Option<ObjectId> {
-        self.inodes(inode).lock().get(&inode).map(|id| ObjectId(*id))
+        self.inodes(inode)
+            .lock()
+            .get(&inode)
+            .map(|id| ObjectId(*id))
     }
 
     /// Whether the object is excluded; free where nothing is excluded.
@@ -420,10 +448,19 @@ impl Table {
 
     /// The first id from `id` on that is known, or was: every start of a primary leaves a gap.
     pub fn first_from(&self, id: ObjectId) -> Option<ObjectId> {
-        let first = |shard: &Shard| shard.read().keys().copied().filter(|known| *known >= id.0).min();
+        let first = |shard: &Shard| {
+            shard
+                .read()
+                .keys()
+                .copied()
+                .filter(|known| *known >= id.0)
+                .min()
+        };
         // Memory first: what leaves it meanwhile is on disk.
         let here = self.entries.iter().filter_map(first).min().map(ObjectId);
-        here.into_iter().chain(self.read(|store| store.first_from(id))).min()
+        here.into_iter()
+            .chain(self.read(|store| store.first_from(id)))
+            .min()
     }
 
     /// All objects known with ids from `first` to `last`, in order. Some may be gone: what was removed is left out,
@@ -444,7 +481,11 @@ impl Table {
             }
         } else {
             for shard in &self.entries {
-                shard.read().iter().filter(|(id, _)| (first.0..=last.0).contains(id)).for_each(|(id, entry)| see(*id, entry));
+                shard
+                    .read()
+                    .iter()
+                    .filter(|(id, _)| (first.0..=last.0).contains(id))
+                    .for_each(|(id, entry)| see(*id, entry));
             }
         }
         // What is gone may still be on the disk that is read, and written away by the time it is looked for below.
@@ -458,7 +499,11 @@ impl Table {
         for id in dropped {
             known.remove(&id);
         }
-        known.into_iter().map(|(id, kind)| (ObjectId(id), kind)).filter(|(id, _)| !changes.gone(*id)).collect()
+        known
+            .into_iter()
+            .map(|(id, kind)| (ObjectId(id), kind))
+            .filter(|(id, _)| !changes.gone(*id))
+            .collect()
     }
 }
 

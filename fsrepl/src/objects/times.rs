@@ -28,7 +28,12 @@ pub struct Times {
 impl Default for Times {
     fn default() -> Self {
         let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
-        Times { shards, count: AtomicUsize::new(0), start: Instant::now(), writing: Mutex::default() }
+        Times {
+            shards,
+            count: AtomicUsize::new(0),
+            start: Instant::now(),
+            writing: Mutex::default(),
+        }
     }
 }
 
@@ -36,7 +41,10 @@ impl Default for Times {
 /// beneath never run backwards against each other.
 pub fn now() -> Stamp {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::RealtimeCoarse);
-    Stamp { sec: now.tv_sec, nsec: now.tv_nsec as u32 }
+    Stamp {
+        sec: now.tv_sec,
+        nsec: now.tv_nsec as u32,
+    }
 }
 
 impl Times {
@@ -55,7 +63,13 @@ impl Times {
             pending.stamp = stamp;
             return;
         }
-        shard.insert(id.0, Pending { stamp, since_ms: self.clock() });
+        shard.insert(
+            id.0,
+            Pending {
+                stamp,
+                since_ms: self.clock(),
+            },
+        );
         self.count.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -69,7 +83,13 @@ impl Times {
             return pending.stamp;
         }
         let stamp = kernel().unwrap_or_else(now);
-        shard.insert(id.0, Pending { stamp, since_ms: self.clock() });
+        shard.insert(
+            id.0,
+            Pending {
+                stamp,
+                since_ms: self.clock(),
+            },
+        );
         self.count.fetch_add(1, Ordering::Relaxed);
         stamp
     }
@@ -111,7 +131,11 @@ impl Times {
         let mut old = Vec::new();
         for shard in &self.shards {
             old.extend(
-                shard.lock().iter().filter(|(_, pending)| now.saturating_sub(pending.since_ms) >= age_ms).map(|(id, _)| ObjectId(*id)),
+                shard
+                    .lock()
+                    .iter()
+                    .filter(|(_, pending)| now.saturating_sub(pending.since_ms) >= age_ms)
+                    .map(|(id, _)| ObjectId(*id)),
             );
         }
         old
@@ -134,6 +158,10 @@ impl Lazy {
     pub fn tidy(&mut self, objects: &Objects, progress: u64) -> Duration {
         objects.write_old_times(LAZY_TIMES.as_millis() as u64);
         objects.table.tidy();
-        if std::mem::replace(&mut self.progress, progress) == progress { IDLE_TIMES } else { LAZY_TIMES }
+        if std::mem::replace(&mut self.progress, progress) == progress {
+            IDLE_TIMES
+        } else {
+            LAZY_TIMES
+        }
     }
 }

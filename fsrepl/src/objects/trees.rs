@@ -11,7 +11,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const DIRECTORY: OFlags = OFlags::RDONLY
+    .union(OFlags::DIRECTORY)
+    .union(OFlags::NOFOLLOW)
+    .union(OFlags::CLOEXEC);
 
 /// The directory that `name` is.
 pub fn open_directory(dir: impl AsFd, name: &CStr) -> Sys<OwnedFd> {
@@ -24,9 +27,14 @@ pub fn place_of(dir: impl AsFd) -> Sys<(OwnedFd, CString)> {
     let dir = dir.as_fd();
     let inode = rustix::fs::fstat(dir)?.st_ino;
     let above = open_directory(dir, c"..")?;
-    let is_it = |name: &CStr| rustix::fs::statat(&above, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|stat| stat.st_ino == inode);
+    let is_it = |name: &CStr| {
+        rustix::fs::statat(&above, name, AtFlags::SYMLINK_NOFOLLOW)
+            .is_ok_and(|stat| stat.st_ino == inode)
+    };
     let path = std::fs::read_link(format!("/proc/self/fd/{}", dir.as_raw_fd())).unwrap_or_default();
-    let said = path.file_name().and_then(|name| CString::new(name.as_bytes()).ok());
+    let said = path
+        .file_name()
+        .and_then(|name| CString::new(name.as_bytes()).ok());
     if let Some(name) = said.filter(|name| is_it(name)) {
         return Ok((above, name));
     }
@@ -74,7 +82,10 @@ pub fn remove_tree(parent: &OwnedFd, name: &CStr, stop: &AtomicBool) -> Sys<()> 
                 Err(Errno::NOTEMPTY | Errno::EXIST) => {
                     let inner = Rc::new(open_directory(dir, name)?);
                     // What is in it goes as well: it stays unlocked.
-                    flags::change(inner.as_fd(), flags::of(inner.as_fd()).unwrap_or(0) & !flags::LOCKING);
+                    flags::change(
+                        inner.as_fd(),
+                        flags::of(inner.as_fd()).unwrap_or(0) & !flags::LOCKING,
+                    );
                     for child in names_in(&inner)? {
                         open.push((inner.clone(), child));
                     }

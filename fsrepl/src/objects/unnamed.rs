@@ -40,7 +40,9 @@ impl Unnamed {
 
     /// The place, with nothing in it. For a node that follows: nobody has a removed file open there.
     pub fn emptied(&self) -> Sys<Option<BorrowedFd<'_>>> {
-        let Some(dir) = self.dir.get() else { return Ok(None) };
+        let Some(dir) = self.dir.get() else {
+            return Ok(None);
+        };
         clear(dir)?;
         Ok(Some(dir.as_fd()))
     }
@@ -54,13 +56,19 @@ impl Unnamed {
         let dir = rustix::io::dup(dir)?;
         // Without a thread, or where it fails, it goes at the next start.
         let work = move || remove_tree(&dir, &swallowed, &AtomicBool::new(false));
-        drop(std::thread::Builder::new().name("leftovers".into()).spawn(work));
+        drop(
+            std::thread::Builder::new()
+                .name("leftovers".into())
+                .spawn(work),
+        );
         Ok(())
     }
 
     /// Gives the file behind `pin` a name; false without a place.
     pub fn keep(&self, id: ObjectId, pin: impl AsFd) -> Sys<bool> {
-        let Some(dir) = self.dir.get() else { return Ok(false) };
+        let Some(dir) = self.dir.get() else {
+            return Ok(false);
+        };
         linkat(pin, c"", dir, name(id), AtFlags::EMPTY_PATH)?;
         self.any.store(true, Ordering::Release);
         self.kept.write().insert(id.0);
@@ -137,6 +145,9 @@ mod tests {
         assert_eq!(unnamed.keep(ObjectId(8), &pin), Ok(true));
         let after_a_crash = Unnamed::default();
         after_a_crash.settle(&hidden).unwrap();
-        assert_eq!(fs::read_dir(temp.path().join(DIRECTORY)).unwrap().count(), 0);
+        assert_eq!(
+            fs::read_dir(temp.path().join(DIRECTORY)).unwrap().count(),
+            0
+        );
     }
 }

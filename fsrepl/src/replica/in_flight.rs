@@ -30,7 +30,9 @@ pub struct OnWay {
 impl OnWay {
     /// Whether whoever brings more at `now` has to wait.
     fn is_full(self, now: Duration) -> bool {
-        let old = self.since.is_some_and(|since| now.saturating_sub(since) > AHEAD_AGE);
+        let old = self
+            .since
+            .is_some_and(|since| now.saturating_sub(since) > AHEAD_AGE);
         old || self.operations > AHEAD_OPERATIONS || self.bytes > AHEAD_BYTES
     }
 }
@@ -56,15 +58,28 @@ pub struct InFlight<T> {
 
 impl<T> Default for InFlight<T> {
     fn default() -> Self {
-        InFlight { way: VecDeque::new(), bytes: 0, applied: VecDeque::new(), stable: FxHashMap::default(), full: None }
+        InFlight {
+            way: VecDeque::new(),
+            bytes: 0,
+            applied: VecDeque::new(),
+            stable: FxHashMap::default(),
+            full: None,
+        }
     }
 }
 
 impl<T> InFlight<T> {
     /// An operation of so many bytes is on its way since `now`, or will be after a resync. Numbers do not fall.
     pub fn note(&mut self, seq: Seq, bytes: u64, now: Duration) {
-        debug_assert!(self.way.back().is_none_or(|last| last.seq <= seq), "numbers rise");
-        self.way.push_back(Sent { seq, bytes, at: now });
+        debug_assert!(
+            self.way.back().is_none_or(|last| last.seq <= seq),
+            "numbers rise"
+        );
+        self.way.push_back(Sent {
+            seq,
+            bytes,
+            at: now,
+        });
         self.bytes += bytes;
     }
 
@@ -77,10 +92,16 @@ impl<T> InFlight<T> {
             }
             When::Ordered if !self.note_full(now) => return Some(done),
             // Half of what is on its way: the connection has work while the writer is woken.
-            When::Ordered => self.way.get(self.way.len() / 2).map_or(seq, |sent| sent.seq),
+            When::Ordered => self
+                .way
+                .get(self.way.len() / 2)
+                .map_or(seq, |sent| sent.seq),
             When::Applied => seq,
         };
-        debug_assert!(self.applied.back().is_none_or(|(last, _)| *last <= until), "numbers rise");
+        debug_assert!(
+            self.applied.back().is_none_or(|(last, _)| *last <= until),
+            "numbers rise"
+        );
         self.applied.push_back((until, done));
         None
     }
@@ -92,7 +113,8 @@ impl<T> InFlight<T> {
 
     /// The same, and it is remembered.
     fn note_full(&mut self, now: Duration) -> bool {
-        self.full.take_if(|(_, last)| now.saturating_sub(*last) > CONGESTED_AFTER);
+        self.full
+            .take_if(|(_, last)| now.saturating_sub(*last) > CONGESTED_AFTER);
         let full = self.is_full(now);
         if full {
             self.full.get_or_insert((now, now)).1 = now;
@@ -103,22 +125,36 @@ impl<T> InFlight<T> {
     /// Whether more is written than the way and the peer take, for longer than a burst.
     pub fn is_congested(&mut self, now: Duration) -> bool {
         self.note_full(now);
-        self.full.is_some_and(|(first, last)| last.saturating_sub(first) >= CONGESTED_AFTER)
+        self.full
+            .is_some_and(|(first, last)| last.saturating_sub(first) >= CONGESTED_AFTER)
     }
 
     pub fn on_way(&self) -> OnWay {
-        OnWay { operations: self.way.len(), bytes: self.bytes, since: self.way.front().map(|sent| sent.at) }
+        OnWay {
+            operations: self.way.len(),
+            bytes: self.bytes,
+            since: self.way.front().map(|sent| sent.at),
+        }
     }
 
     /// Takes what an acknowledgement completes.
-    pub fn acknowledge(&mut self, applied: Seq, stable: impl IntoIterator<Item = Seq>, completed: &mut Vec<T>) {
+    pub fn acknowledge(
+        &mut self,
+        applied: Seq,
+        stable: impl IntoIterator<Item = Seq>,
+        completed: &mut Vec<T>,
+    ) {
         while self.way.front().is_some_and(|sent| sent.seq <= applied) {
             self.bytes -= self.way.pop_front().map_or(0, |sent| sent.bytes);
         }
         while self.applied.front().is_some_and(|(seq, _)| *seq <= applied) {
             completed.extend(self.applied.pop_front().map(|(_, done)| done));
         }
-        completed.extend(stable.into_iter().filter_map(|seq| self.stable.remove(&seq)));
+        completed.extend(
+            stable
+                .into_iter()
+                .filter_map(|seq| self.stable.remove(&seq)),
+        );
     }
 
     /// Of what has to be on stable storage there, the operation that waits longest.
@@ -146,12 +182,21 @@ mod tests {
 
     const NOW: Duration = Duration::from_secs(7);
 
-    fn send(in_flight: &mut InFlight<&'static str>, seq: Seq, when: When, done: &'static str) -> Option<&'static str> {
+    fn send(
+        in_flight: &mut InFlight<&'static str>,
+        seq: Seq,
+        when: When,
+        done: &'static str,
+    ) -> Option<&'static str> {
         in_flight.note(seq, 100, NOW);
         in_flight.enter(seq, when, done, NOW)
     }
 
-    fn acknowledge(in_flight: &mut InFlight<&'static str>, applied: Seq, stable: &[Seq]) -> Vec<&'static str> {
+    fn acknowledge(
+        in_flight: &mut InFlight<&'static str>,
+        applied: Seq,
+        stable: &[Seq],
+    ) -> Vec<&'static str> {
         let mut completed = Vec::new();
         in_flight.acknowledge(applied, stable.iter().copied(), &mut completed);
         completed
@@ -160,12 +205,21 @@ mod tests {
     #[test]
     fn memory_completes_in_order_and_stable_one_by_one() {
         let mut in_flight = InFlight::default();
-        for (seq, when, done) in
-            [(1, When::Applied, "write 1"), (2, When::Stable, "fsync 2"), (3, When::Applied, "write 3"), (4, When::Stable, "fsync 4")]
-        {
+        for (seq, when, done) in [
+            (1, When::Applied, "write 1"),
+            (2, When::Stable, "fsync 2"),
+            (3, When::Applied, "write 3"),
+            (4, When::Stable, "fsync 4"),
+        ] {
             assert_eq!(send(&mut in_flight, seq, when, done), None);
         }
-        assert_eq!((acknowledge(&mut in_flight, 3, &[]), in_flight.oldest_stable()), (vec!["write 1", "write 3"], Some(2)));
+        assert_eq!(
+            (
+                acknowledge(&mut in_flight, 3, &[]),
+                in_flight.oldest_stable()
+            ),
+            (vec!["write 1", "write 3"], Some(2))
+        );
         assert_eq!(acknowledge(&mut in_flight, 4, &[4]), ["fsync 4"]);
         assert_eq!(in_flight.on_way(), OnWay::default());
         assert_eq!(in_flight.drain(), ["fsync 2"]);
@@ -176,13 +230,26 @@ mod tests {
         let mut in_flight = InFlight::default();
         let most = AHEAD_OPERATIONS as Seq;
         for seq in 1..=most {
-            assert_eq!(send(&mut in_flight, seq, When::Ordered, "ahead"), Some("ahead"));
+            assert_eq!(
+                send(&mut in_flight, seq, When::Ordered, "ahead"),
+                Some("ahead")
+            );
         }
-        assert_eq!(send(&mut in_flight, most + 1, When::Ordered, "one too many"), None);
+        assert_eq!(
+            send(&mut in_flight, most + 1, When::Ordered, "one too many"),
+            None
+        );
         assert_eq!(send(&mut in_flight, most + 2, When::Stable, "fsync"), None);
         assert_eq!(acknowledge(&mut in_flight, most / 4, &[]), [""; 0]);
-        assert_eq!(acknowledge(&mut in_flight, most / 2 + 1, &[]), ["one too many"], "not before there is room, nor as late as its own");
-        assert_eq!(send(&mut in_flight, most + 3, When::Ordered, "ahead"), Some("ahead"));
+        assert_eq!(
+            acknowledge(&mut in_flight, most / 2 + 1, &[]),
+            ["one too many"],
+            "not before there is room, nor as late as its own"
+        );
+        assert_eq!(
+            send(&mut in_flight, most + 3, When::Ordered, "ahead"),
+            Some("ahead")
+        );
     }
 
     /// The last seconds are what a crash may take: many small operations on a slow way are as old as few large ones.
@@ -193,8 +260,17 @@ mod tests {
         assert_eq!(in_flight.enter(1, When::Ordered, "large", NOW), None);
         assert_eq!(acknowledge(&mut in_flight, 1, &[]), ["large"]);
         in_flight.note(2, 1, NOW);
-        assert_eq!((in_flight.is_full(NOW + AHEAD_AGE), in_flight.is_full(NOW + AHEAD_AGE * 2)), (false, true));
-        assert!(in_flight.drain().is_empty() && in_flight.is_full(NOW + AHEAD_AGE * 2), "the peer is gone, and has not got it");
+        assert_eq!(
+            (
+                in_flight.is_full(NOW + AHEAD_AGE),
+                in_flight.is_full(NOW + AHEAD_AGE * 2)
+            ),
+            (false, true)
+        );
+        assert!(
+            in_flight.drain().is_empty() && in_flight.is_full(NOW + AHEAD_AGE * 2),
+            "the peer is gone, and has not got it"
+        );
         in_flight.forget();
         assert!(!in_flight.is_full(NOW + AHEAD_AGE * 2));
     }
@@ -203,9 +279,14 @@ mod tests {
     fn congestion_is_longer_than_a_burst_and_ends_by_itself() {
         let (mut flight, moment) = (InFlight::<()>::default(), Duration::from_millis(1));
         flight.note(1, AHEAD_BYTES + 1, Duration::ZERO);
-        assert!(!flight.is_congested(Duration::ZERO) && !flight.is_congested(CONGESTED_AFTER - moment));
+        assert!(
+            !flight.is_congested(Duration::ZERO) && !flight.is_congested(CONGESTED_AFTER - moment)
+        );
         assert!(flight.is_congested(CONGESTED_AFTER));
         flight.acknowledge(1, [], &mut Vec::new());
-        assert!(flight.is_congested(CONGESTED_AFTER * 2) && !flight.is_congested(CONGESTED_AFTER * 2 + moment));
+        assert!(
+            flight.is_congested(CONGESTED_AFTER * 2)
+                && !flight.is_congested(CONGESTED_AFTER * 2 + moment)
+        );
     }
 }

@@ -44,7 +44,10 @@ impl Keepalive {
     pub fn pause(&mut self, now: Duration, heard: Duration, sent: Duration) -> Duration {
         let lost = heard.max(self.forgiven) + self.timeout;
         let silent = sent + self.silence;
-        let pause = lost.min(silent).saturating_sub(now).clamp(TICK, self.silence);
+        let pause = lost
+            .min(silent)
+            .saturating_sub(now)
+            .clamp(TICK, self.silence);
         self.due = now + pause;
         pause
     }
@@ -66,13 +69,21 @@ impl Keepalive {
     /// A connection that begins at `now`.
     pub fn new(timeout: Duration, now: Duration) -> Keepalive {
         let silence = (timeout / 3).clamp(OWN_SILENCE.0, OWN_SILENCE.1);
-        Keepalive { timeout, silence, due: now, forgiven: now }
+        Keepalive {
+            timeout,
+            silence,
+            due: now,
+            forgiven: now,
+        }
     }
 
     /// The same for the side that answers every word of the other one, and speaks by itself only when none comes.
     pub fn answering(timeout: Duration, now: Duration) -> Keepalive {
         let silence = (timeout * 2 / 5).clamp(OWN_SILENCE.0, OWN_SILENCE.1 * 2);
-        Keepalive { silence, ..Keepalive::new(timeout, now) }
+        Keepalive {
+            silence,
+            ..Keepalive::new(timeout, now)
+        }
     }
 
     /// Judges at `now`, given when the peer was heard last and when we sent last.
@@ -109,12 +120,22 @@ pub struct Standstill {
 impl Standstill {
     /// Too long is `patience`.
     pub fn new(patience: Duration) -> Standstill {
-        Standstill { patience, since: None, moved: 0 }
+        Standstill {
+            patience,
+            since: None,
+            moved: 0,
+        }
     }
 
     /// Judges at `now`: whether something `waits`, and `moved`, a figure that changes when it gets on. What was before `forgiven`
     /// does not count. How long nothing has moved, if that is too long.
-    pub fn tick(&mut self, now: Duration, forgiven: Duration, waits: bool, moved: u64) -> Option<Duration> {
+    pub fn tick(
+        &mut self,
+        now: Duration,
+        forgiven: Duration,
+        waits: bool,
+        moved: u64,
+    ) -> Option<Duration> {
         if !waits || moved != self.moved {
             (self.moved, self.since) = (moved, waits.then_some(now));
             return None;
@@ -125,7 +146,11 @@ impl Standstill {
 
     /// Shortens a `pause` from `now` on, so that a standstill is noticed at its time.
     pub fn pause(&self, now: Duration, pause: Duration) -> Duration {
-        self.since.map_or(pause, |since| pause.min((since + self.patience).saturating_sub(now)).max(TICK))
+        self.since.map_or(pause, |since| {
+            pause
+                .min((since + self.patience).saturating_sub(now))
+                .max(TICK)
+        })
     }
 }
 
@@ -141,9 +166,16 @@ mod tests {
     fn silence_beyond_the_timeout_is_loss() {
         let mut pulse = Keepalive::new(ms(1000), ms(0));
         for now in (50..1000).step_by(50) {
-            assert_ne!(pulse.tick(ms(now), ms(0), ms(now)), PeerHealth::Lost(ms(now)), "at {now}");
+            assert_ne!(
+                pulse.tick(ms(now), ms(0), ms(now)),
+                PeerHealth::Lost(ms(now)),
+                "at {now}"
+            );
         }
-        assert_eq!(pulse.tick(ms(1000), ms(0), ms(1000)), PeerHealth::Lost(ms(1000)));
+        assert_eq!(
+            pulse.tick(ms(1000), ms(0), ms(1000)),
+            PeerHealth::Lost(ms(1000))
+        );
     }
 
     #[test]
@@ -153,7 +185,10 @@ mod tests {
         for now in (10_050..11_000).step_by(50) {
             assert_eq!(pulse.tick(ms(now), ms(0), ms(now)), PeerHealth::Well);
         }
-        assert!(matches!(pulse.tick(ms(11_000), ms(0), ms(11_000)), PeerHealth::Lost(_)));
+        assert!(matches!(
+            pulse.tick(ms(11_000), ms(0), ms(11_000)),
+            PeerHealth::Lost(_)
+        ));
     }
 
     #[test]
@@ -169,17 +204,35 @@ mod tests {
         for timeout in [100, 150, 1000, 5000, 11_000] {
             let pulse = Keepalive::new(ms(timeout), ms(0));
             let answering = Keepalive::answering(ms(timeout), ms(0));
-            assert!(pulse.silence * 3 <= ms(timeout) && pulse.own_stall() <= ms(timeout) / 2, "{timeout}");
-            assert!(answering.silence > pulse.silence && answering.silence * 5 <= ms(timeout) * 2, "{timeout}");
+            assert!(
+                pulse.silence * 3 <= ms(timeout) && pulse.own_stall() <= ms(timeout) / 2,
+                "{timeout}"
+            );
+            assert!(
+                answering.silence > pulse.silence && answering.silence * 5 <= ms(timeout) * 2,
+                "{timeout}"
+            );
         }
     }
 
     #[test]
     fn the_next_look_is_when_something_is_due() {
         let mut pulse = Keepalive::new(ms(1000), ms(0));
-        assert_eq!(pulse.pause(ms(100), ms(100), ms(50)), ms(50) + pulse.silence - ms(100), "then it has to speak");
-        assert_eq!(pulse.pause(ms(900), ms(0), ms(900)), ms(100), "then the peer counts as lost");
-        assert_eq!(pulse.pause(ms(900), ms(900), ms(0)), TICK, "it is late, and the stream may be busy");
+        assert_eq!(
+            pulse.pause(ms(100), ms(100), ms(50)),
+            ms(50) + pulse.silence - ms(100),
+            "then it has to speak"
+        );
+        assert_eq!(
+            pulse.pause(ms(900), ms(0), ms(900)),
+            ms(100),
+            "then the peer counts as lost"
+        );
+        assert_eq!(
+            pulse.pause(ms(900), ms(900), ms(0)),
+            TICK,
+            "it is late, and the stream may be busy"
+        );
     }
 
     #[test]
@@ -188,7 +241,10 @@ mod tests {
         let pause = pulse.pause(ms(0), ms(0), ms(0));
         assert_eq!(pulse.tick(pause, ms(0), pause), PeerHealth::Well);
         let pause = pulse.pause(ms(900), ms(0), ms(900));
-        assert_eq!(pulse.tick(ms(900) + pause, ms(0), ms(900)), PeerHealth::Lost(ms(1000)));
+        assert_eq!(
+            pulse.tick(ms(900) + pause, ms(0), ms(900)),
+            PeerHealth::Lost(ms(1000))
+        );
     }
 
     const NEVER: Duration = Duration::ZERO;
@@ -198,7 +254,11 @@ mod tests {
         let mut still = Standstill::new(ms(1000));
         assert_eq!(still.tick(ms(5000), NEVER, false, 7), None, "nothing waits");
         assert_eq!(still.pause(ms(5000), ms(300)), ms(300));
-        assert_eq!(still.tick(ms(5300), NEVER, true, 7), None, "it may have been sent just now");
+        assert_eq!(
+            still.tick(ms(5300), NEVER, true, 7),
+            None,
+            "it may have been sent just now"
+        );
         assert_eq!(still.tick(ms(6299), NEVER, true, 7), None);
         assert_eq!(still.pause(ms(6200), ms(300)), ms(100), "then it is due");
         assert_eq!(still.tick(ms(6300), NEVER, true, 7), Some(ms(1000)));
@@ -212,7 +272,11 @@ mod tests {
             assert_eq!(still.tick(ms(step * 200), NEVER, true, step * 1448), None);
         }
         for step in 0..300_u64 {
-            assert_eq!(still.tick(ms(60_000 + step * 900), NEVER, true, step), None, "nor one that is slower yet");
+            assert_eq!(
+                still.tick(ms(60_000 + step * 900), NEVER, true, step),
+                None,
+                "nor one that is slower yet"
+            );
         }
     }
 

@@ -114,7 +114,11 @@ impl Refusal {
 
     /// From text, whoever wrote it.
     pub fn from_text(text: &str) -> Refusal {
-        serde_json::from_str(text).unwrap_or_else(|_| Refusal { reason: text.to_owned(), code: "refused".into(), cure: String::new() })
+        serde_json::from_str(text).unwrap_or_else(|_| Refusal {
+            reason: text.to_owned(),
+            code: "refused".into(),
+            cure: String::new(),
+        })
     }
 }
 
@@ -135,12 +139,20 @@ mod tests {
         };
         let read = |next| crate::op::decode::<Welcome>(&crate::op::encode(&welcome(next)));
         assert_eq!(read(1000).unwrap().next, ObjectId(1000));
-        assert!(read(u64::MAX - 1).unwrap_err().contains("is the id of no object"));
+        assert!(
+            read(u64::MAX - 1)
+                .unwrap_err()
+                .contains("is the id of no object")
+        );
     }
 
     #[test]
     fn a_refusal_survives_as_text() {
-        let refusal = Refusal { reason: "a \"quoted\" reason".into(), code: "busy".into(), cure: "wait".into() };
+        let refusal = Refusal {
+            reason: "a \"quoted\" reason".into(),
+            code: "busy".into(),
+            cure: "wait".into(),
+        };
         assert_eq!(Refusal::from_text(&refusal.to_text()), refusal);
         assert_eq!(Refusal::from_text("older words").reason, "older words");
     }

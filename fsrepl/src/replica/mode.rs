@@ -29,7 +29,9 @@ impl std::str::FromStr for Ack {
             "disk" => Ok(Ack::Disk),
             "fsync" => Ok(Ack::Fsync),
             "async" => Ok(Ack::Async),
-            _ => Err(format!("unknown mode `{word}`: use `fsync`, `memory`, `disk` or `async`")),
+            _ => Err(format!(
+                "unknown mode `{word}`: use `fsync`, `memory`, `disk` or `async`"
+            )),
         }
     }
 }
@@ -144,7 +146,12 @@ pub fn of_path(flow: Flow, small: Option<u64>) -> Option<Reason> {
         return Some(narrow("the secondary"));
     }
     // Once can be chance, at the moment of another end.
-    (flow.repeated > 1).then(|| ("the secondary is heard, but what is sent to it does not arrive".into(), PATH))
+    (flow.repeated > 1).then(|| {
+        (
+            "the secondary is heard, but what is sent to it does not arrive".into(),
+            PATH,
+        )
+    })
 }
 
 /// Why reading ended.
@@ -163,9 +170,14 @@ impl From<WireError> for Stop {
 impl Stop {
     pub(super) fn words(self) -> Reason {
         match self {
-            Stop::Wire(WireError::Closed | WireError::Truncated) => ("the secondary closed the connection".into(), "peer_closed"),
+            Stop::Wire(WireError::Closed | WireError::Truncated) => {
+                ("the secondary closed the connection".into(), "peer_closed")
+            }
             Stop::Wire(why) => (format!("the connection failed: {why}"), "connection_lost"),
-            Stop::Garbled(why) => (format!("the secondary sent something that makes no sense: {why}"), "protocol"),
+            Stop::Garbled(why) => (
+                format!("the secondary sent something that makes no sense: {why}"),
+                "protocol",
+            ),
             Stop::Told(reason) => (reason, PEER_FAILED),
         }
     }
@@ -176,7 +188,12 @@ mod tests {
     use super::*;
 
     const MODES: [Mode; 4] = [Mode::Alone, Mode::Syncing(7), Mode::Mirror, Mode::Holding];
-    const EVENTS: [Event; 4] = [Event::Attached(8), Event::Synced, Event::Lost, Event::Granted];
+    const EVENTS: [Event; 4] = [
+        Event::Attached(8),
+        Event::Synced,
+        Event::Lost,
+        Event::Granted,
+    ];
 
     #[test]
     fn a_mirror_is_never_left_without_holding_first() {
@@ -192,7 +209,11 @@ mod tests {
         for mode in MODES {
             for event in EVENTS {
                 let released = matches!(mode.after(event), Some((_, Action::Release)));
-                assert_eq!(released, mode == Mode::Holding && event == Event::Granted, "{mode:?} {event:?}");
+                assert_eq!(
+                    released,
+                    mode == Mode::Holding && event == Event::Granted,
+                    "{mode:?} {event:?}"
+                );
             }
         }
     }
@@ -202,21 +223,41 @@ mod tests {
         for mode in MODES {
             for event in EVENTS {
                 let mirrors = matches!(mode.after(event), Some((Mode::Mirror, _)));
-                assert_eq!(mirrors, matches!(mode, Mode::Syncing(_)) && event == Event::Synced, "{mode:?} {event:?}");
+                assert_eq!(
+                    mirrors,
+                    matches!(mode, Mode::Syncing(_)) && event == Event::Synced,
+                    "{mode:?} {event:?}"
+                );
             }
         }
     }
 
     #[test]
     fn the_reason_names_the_mtu_only_when_small_packets_arrive() {
-        let flow = |on_way, repeated| Flow { arrived: 500, on_way, repeated };
+        let flow = |on_way, repeated| Flow {
+            arrived: 500,
+            on_way,
+            repeated,
+        };
         let code = |flow, small| of_path(flow, small).map(|(_, code)| code);
         assert_eq!(code(flow(true, 2), Some(500)), Some(PATH_MTU));
         assert_eq!(code(flow(true, 1), Some(500)), Some(PATH_MTU));
-        assert_eq!(code(flow(true, 2), Some(400)), Some(PATH), "it got on since the secondary said so");
+        assert_eq!(
+            code(flow(true, 2), Some(400)),
+            Some(PATH),
+            "it got on since the secondary said so"
+        );
         assert_eq!(code(flow(true, 2), None), Some(PATH));
-        assert_eq!(code(flow(true, 1), None), None, "a packet lost when the secondary died");
-        assert_eq!(code(flow(true, 0), Some(500)), None, "on its way, as always");
+        assert_eq!(
+            code(flow(true, 1), None),
+            None,
+            "a packet lost when the secondary died"
+        );
+        assert_eq!(
+            code(flow(true, 0), Some(500)),
+            None,
+            "on its way, as always"
+        );
         assert_eq!(code(flow(false, 0), Some(500)), None, "all of it arrived");
     }
 }

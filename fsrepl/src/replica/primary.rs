@@ -167,7 +167,10 @@ impl Primary {
 
     /// When the peer was heard last, and when something was sent last.
     pub fn heard_and_sent(&self) -> (Duration, Duration) {
-        (Duration::from_micros(self.heard.load(SeqCst)), Duration::from_micros(self.sent.load(SeqCst)))
+        (
+            Duration::from_micros(self.heard.load(SeqCst)),
+            Duration::from_micros(self.sent.load(SeqCst)),
+        )
     }
 
     fn clock(&self) -> u64 {
@@ -182,7 +185,11 @@ impl Primary {
     /// Highest number given in the present session, 0 if none was.
     pub fn given(&self) -> Seq {
         let stream = self.stream.lock();
-        if stream.seq == stream.before { 0 } else { stream.seq }
+        if stream.seq == stream.before {
+            0
+        } else {
+            stream.seq
+        }
     }
 
     /// The flush that the secondary has not finished for longest.
@@ -198,7 +205,11 @@ impl Primary {
     /// What the secondary has not acknowledged, and for how long.
     pub fn on_way(&self) -> (OnWay, Duration) {
         let way = self.in_flight.lock().on_way();
-        (way, way.since.map_or(Duration::ZERO, |since| self.now().saturating_sub(since)))
+        (
+            way,
+            way.since
+                .map_or(Duration::ZERO, |since| self.now().saturating_sub(since)),
+        )
     }
 
     /// Whether changes that could be answered ahead have had to wait for the secondary for a while.
@@ -218,7 +229,9 @@ impl Primary {
 
     /// The stream for a request, which is counted while it waits.
     fn enter(&self) -> MutexGuard<'_, Stream> {
-        self.stream.try_lock().unwrap_or_else(|| self.holding_up(|| self.stream.lock()))
+        self.stream
+            .try_lock()
+            .unwrap_or_else(|| self.holding_up(|| self.stream.lock()))
     }
 
     fn holding_up<T>(&self, wait: impl FnOnce() -> T) -> T {
@@ -236,7 +249,9 @@ impl Primary {
 
     /// Whether the connection of session `epoch` is up, as far as can be seen without waiting for the stream.
     pub fn try_attached(&self, epoch: u32) -> bool {
-        self.stream.try_lock().is_none_or(|stream| stream.link.is_some() && stream.epoch == epoch)
+        self.stream
+            .try_lock()
+            .is_none_or(|stream| stream.link.is_some() && stream.epoch == epoch)
     }
 
     /// Whether a connection is up. Waits for nobody.
@@ -250,9 +265,19 @@ impl Primary {
     }
 
     /// A connection is there, in protocol `version`: sync session `epoch` begins. Numbers go on from where they are.
-    pub fn attach(&self, epoch: u32, version: u16, link: Arc<dyn Link>, sealer: Sealer, reader: FrameReader<Source>) -> Seq {
+    pub fn attach(
+        &self,
+        epoch: u32,
+        version: u16,
+        link: Arc<dyn Link>,
+        sealer: Sealer,
+        reader: FrameReader<Source>,
+    ) -> Seq {
         *self.reader.lock() = Some(reader);
-        *self.shutting.lock() = Shutting { why: None, link: Some(link.clone()) };
+        *self.shutting.lock() = Shutting {
+            why: None,
+            link: Some(link.clone()),
+        };
         *self.told.lock() = None;
         self.small.store(0, SeqCst);
         let mut stream = self.stream.lock();
@@ -260,7 +285,10 @@ impl Primary {
         (stream.epoch, stream.before) = (epoch, stream.seq);
         (stream.link, stream.sealer) = (Some(link), sealer);
         stream.after = self.write_order.others().map(|_| 0).collect();
-        self.unordered.store(self.write_order.is_shared() && version < WRITE_ORDER, SeqCst);
+        self.unordered.store(
+            self.write_order.is_shared() && version < WRITE_ORDER,
+            SeqCst,
+        );
         stream.out.clear();
         self.in_flight.lock().forget();
         let now = self.clock();
@@ -281,24 +309,39 @@ impl Primary {
     /// Shuts `link` before it waits for the stream: whoever holds that may be waiting for this very peer.
     fn hang_up(&self, link: &Arc<dyn Link>, why: Reason) {
         let mut shutting = self.shutting.lock();
-        if shutting.link.as_ref().is_some_and(|current| Arc::ptr_eq(current, link)) {
+        if shutting
+            .link
+            .as_ref()
+            .is_some_and(|current| Arc::ptr_eq(current, link))
+        {
             shutting.why.get_or_insert(why);
         }
         drop(shutting);
         link.shutdown();
-        self.lose(&mut self.stream.lock(), link, "the connection ended", "connection_lost");
+        self.lose(
+            &mut self.stream.lock(),
+            link,
+            "the connection ended",
+            "connection_lost",
+        );
     }
 
     /// Why `link` ended, when what was sent over it did not arrive; else `why`.
     pub fn explain(&self, link: &dyn Link, why: Reason) -> Reason {
         let small = self.small.load(SeqCst).checked_sub(1);
-        link.flow().and_then(|flow| mode::of_path(flow, small)).unwrap_or(why)
+        link.flow()
+            .and_then(|flow| mode::of_path(flow, small))
+            .unwrap_or(why)
     }
 
     /// The connection over `link` is over. Called with the stream locked by whoever notices first; who notices
     /// late may find the next connection in place, and leaves it alone.
     fn lose(&self, stream: &mut Stream, link: &Arc<dyn Link>, reason: &str, code: &'static str) {
-        if !stream.link.as_ref().is_some_and(|current| Arc::ptr_eq(current, link)) {
+        if !stream
+            .link
+            .as_ref()
+            .is_some_and(|current| Arc::ptr_eq(current, link))
+        {
             return;
         }
         stream.link = None;
@@ -318,7 +361,11 @@ impl Primary {
             self.in_flight.lock().forget();
         }
         // The supervisor lives as long as the replication; without it nobody could be told.
-        let _ = self.losses.send(Lost { reason, code, holding });
+        let _ = self.losses.send(Lost {
+            reason,
+            code,
+            holding,
+        });
     }
 
     /// The loss is recorded durably and the arbiter has `granted` it, or the engine ends: complete what waited.
@@ -370,7 +417,12 @@ impl Primary {
             match mode {
                 Mode::Alone | Mode::Syncing(_) => return true,
                 // The other directories' too: if they lose the secondary, it takes this engine to go on without it.
-                Mode::Mirror if self.acked.load(SeqCst) >= last && self.write_order.others().all(|(_, ahead)| ahead == 0) => return true,
+                Mode::Mirror
+                    if self.acked.load(SeqCst) >= last
+                        && self.write_order.others().all(|(_, ahead)| ahead == 0) =>
+                {
+                    return true;
+                }
                 Mode::Mirror | Mode::Holding if refused || Instant::now() >= until => return false,
                 Mode::Mirror => drop(self.push_out()),
                 Mode::Holding => {}
@@ -408,7 +460,12 @@ impl Primary {
     /// Asks the secondary to have everything up to here on stable storage ([`kind::SYNC_ALL`], [`kind::LEAVE`]);
     /// with the ids up to `floor`, as checkpoint `number` if it is one (else 0); the answer goes to `answer`, at once
     /// where the pair is no mirror. Then [`ReplicationSink::help`].
-    pub fn request(&self, kind: u8, (floor, number): (ObjectId, u32), answer: Sender<crate::sys::Sys<()>>) {
+    pub fn request(
+        &self,
+        kind: u8,
+        (floor, number): (ObjectId, u32),
+        answer: Sender<crate::sys::Sys<()>>,
+    ) {
         let done: Done = Box::new(move |result| {
             // Nobody waits any more: nothing to tell.
             let _ = answer.try_send(result);
@@ -418,7 +475,12 @@ impl Primary {
             drop(stream);
             return done(Ok(()));
         }
-        let op = Op { flags: op::STABLE, offset: floor.0, aux: number, ..Op::new(kind, ObjectId::ROOT) };
+        let op = Op {
+            flags: op::STABLE,
+            offset: floor.0,
+            aux: number,
+            ..Op::new(kind, ObjectId::ROOT)
+        };
         let complete = self.send(&mut stream, &op, Some(done), true);
         debug_assert!(complete.is_none(), "the secondary's disk is asked");
     }
@@ -435,13 +497,18 @@ impl Primary {
     /// Keeps the connection alive while nothing else is sent. Does not wait for a busy stream, nor for a full one: they speak
     /// themselves, and who watches the connection must not be held up by it.
     pub fn speak(&self) {
-        let Some(mut stream) = self.stream.try_lock() else { return };
+        let Some(mut stream) = self.stream.try_lock() else {
+            return;
+        };
         // What was left is sent by the backstop, and says as much.
         if self.left.load(SeqCst) || !stream.link.as_ref().is_some_and(|link| link.has_room()) {
             return;
         }
         let Stream { sealer, out, .. } = &mut *stream;
-        if sealer.seal(&mut Header::new(kind::PING), &[], &[], out).is_ok() {
+        if sealer
+            .seal(&mut Header::new(kind::PING), &[], &[], out)
+            .is_ok()
+        {
             self.flush(&mut stream);
         }
     }
@@ -482,7 +549,13 @@ impl Primary {
     }
 
     /// Numbers, seals and sends one operation. Gives `done` back where it is complete by that.
-    fn send(&self, stream: &mut Stream, op: &Op<'_>, done: Option<Done>, flush: bool) -> Option<Done> {
+    fn send(
+        &self,
+        stream: &mut Stream,
+        op: &Op<'_>,
+        done: Option<Done>,
+        flush: bool,
+    ) -> Option<Done> {
         stream.seq += 1;
         let seq = stream.seq;
         self.counters.given.store(seq, SeqCst);
@@ -501,9 +574,14 @@ impl Primary {
                 flags |= if when == When::Stable { op::STABLE } else { 0 };
                 complete = in_flight.enter(seq, when, done, now);
                 // A flush is acknowledged when it is done, whoever waits.
-                flags |= if complete.is_some() && flags & op::STABLE == 0 { op::AHEAD } else { 0 };
+                flags |= if complete.is_some() && flags & op::STABLE == 0 {
+                    op::AHEAD
+                } else {
+                    0
+                };
                 // Under this lock: it may end with what is acknowledged at this moment.
-                self.expected.fetch_add(usize::from(complete.is_none()), SeqCst);
+                self.expected
+                    .fetch_add(usize::from(complete.is_none()), SeqCst);
             }
         }
         // It has its place, and whatever comes next waits for this lock: the application makes that while this is sealed and sent.
@@ -518,7 +596,9 @@ impl Primary {
             return complete;
         }
         self.counters.operations.fetch_add(1, SeqCst);
-        if stream.out.len() >= STREAM_BATCH || flush && !(complete.is_some() && self.may_leave(stream)) {
+        if stream.out.len() >= STREAM_BATCH
+            || flush && !(complete.is_some() && self.may_leave(stream))
+        {
             self.flush(stream);
         }
         complete
@@ -541,7 +621,9 @@ impl Primary {
         if !self.ahead.load(SeqCst) {
             return false;
         }
-        let Some(op) = make(None).filter(|op| self.when(op) == When::Ordered) else { return false };
+        let Some(op) = make(None).filter(|op| self.when(op) == When::Ordered) else {
+            return false;
+        };
         let (mut in_flight, now) = (self.in_flight.lock(), self.now());
         let room = !in_flight.is_full(now);
         if room {
@@ -559,7 +641,12 @@ impl Primary {
         }
         for ((engine, seq), told) in self.write_order.others().zip(&mut stream.after) {
             if std::mem::replace(told, seq) != seq && seq > 0 {
-                stream.sealer.seal(&mut Header::new(kind::AFTER).at(0, seq), engine.as_bytes(), &[], &mut stream.out)?;
+                stream.sealer.seal(
+                    &mut Header::new(kind::AFTER).at(0, seq),
+                    engine.as_bytes(),
+                    &[],
+                    &mut stream.out,
+                )?;
             }
         }
         Ok(())
@@ -579,7 +666,9 @@ impl Primary {
                 .mtime(op.mtime.sec, op.mtime.nsec)
                 .flags(flags | more)
                 .aux(op.aux, 0);
-            stream.sealer.seal(&mut header, body, piece, &mut stream.out)?;
+            stream
+                .sealer
+                .seal(&mut header, body, piece, &mut stream.out)?;
             if later.is_empty() {
                 return Ok(());
             }
@@ -596,14 +685,20 @@ impl Primary {
 
     fn flush(&self, stream: &mut Stream) {
         self.left.store(false, SeqCst);
-        let Some(link) = stream.link.clone() else { return };
+        let Some(link) = stream.link.clone() else {
+            return;
+        };
         let sent = link.send_all(&stream.out);
-        self.counters.bytes.fetch_add(stream.out.len() as u64, SeqCst);
+        self.counters
+            .bytes
+            .fetch_add(stream.out.len() as u64, SeqCst);
         stream.out.clear();
         self.sent.store(self.clock(), SeqCst);
         if let Err(why) = sent {
             let reason = match why.kind() {
-                io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => "the secondary closed the connection".into(),
+                io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => {
+                    "the secondary closed the connection".into()
+                }
                 _ => format!("sending failed: {why}"),
             };
             self.lose(stream, &link, &reason, "connection_lost");

@@ -13,7 +13,9 @@ use crate::apply::{Exclude, flush};
 use crate::event_flag::EventFlag;
 use crate::faults::point;
 use crate::id::{ObjectId, Seq, Stamp};
-use crate::limits::{APPLY_FLUSHERS, FLUSH_QUEUE, FLUSH_STILL, INLINE_FLUSH_PAUSE, INLINE_FLUSH_US, WRITE_BEHIND};
+use crate::limits::{
+    APPLY_FLUSHERS, FLUSH_QUEUE, FLUSH_STILL, INLINE_FLUSH_PAUSE, INLINE_FLUSH_US, WRITE_BEHIND,
+};
 use crate::objects::{Objects, OpenObject};
 use crate::op::{self, Made, kind};
 use crate::resync::target::{PendingObjects, Purging, Target, differs};
@@ -123,7 +125,10 @@ impl Session {
         Arc::new(Session {
             objects,
             link,
-            voice: Mutex::new(Voice { sealer, out: Vec::with_capacity(4096) }),
+            voice: Mutex::new(Voice {
+                sealer,
+                out: Vec::with_capacity(4096),
+            }),
             applied: AtomicU64::new(0),
             heard: AtomicU64::new(0),
             sent: AtomicU64::new(0),
@@ -153,11 +158,15 @@ impl Session {
         if self.link.is_unread() {
             self.hear();
         }
-        (Duration::from_micros(self.heard.load(SeqCst)), Duration::from_micros(self.sent.load(SeqCst)))
+        (
+            Duration::from_micros(self.heard.load(SeqCst)),
+            Duration::from_micros(self.sent.load(SeqCst)),
+        )
     }
 
     fn hear(&self) {
-        self.heard.store(self.start.elapsed().as_micros() as u64, SeqCst);
+        self.heard
+            .store(self.start.elapsed().as_micros() as u64, SeqCst);
     }
 
     /// Ends the connection because of the primary.
@@ -215,7 +224,9 @@ impl Session {
     /// Says by itself that this node lives, and whether it has heard anything since it last said so; unless others are saying
     /// something, or there is no room: who watches the connection must not be held up by it.
     pub fn speak(&self) {
-        let Some(voice) = self.voice.try_lock() else { return };
+        let Some(voice) = self.voice.try_lock() else {
+            return;
+        };
         if !self.link.has_room() {
             return;
         }
@@ -234,38 +245,72 @@ impl Session {
         self.say_with(self.voice.lock(), kind, 0, body)
     }
 
-    fn say_with(&self, mut voice: MutexGuard<'_, Voice>, kind: u8, aux: u32, body: &[u8]) -> Result<(), WireError> {
-        let mut header = Header::new(kind).order(self.applied.load(SeqCst), 0).aux(aux, 0);
+    fn say_with(
+        &self,
+        mut voice: MutexGuard<'_, Voice>,
+        kind: u8,
+        aux: u32,
+        body: &[u8],
+    ) -> Result<(), WireError> {
+        let mut header = Header::new(kind)
+            .order(self.applied.load(SeqCst), 0)
+            .aux(aux, 0);
         let Voice { sealer, out } = &mut *voice;
         out.clear();
         sealer.seal(&mut header, body, &[], out)?;
-        self.sent.store(self.start.elapsed().as_micros() as u64, SeqCst);
+        self.sent
+            .store(self.start.elapsed().as_micros() as u64, SeqCst);
         Ok(self.link.send_all(out)?)
     }
 
     /// Tells the primary that this node cannot go on, and why.
     pub fn fail(&self, reason: &str) {
-        self.cause.lock().get_or_insert((reason.to_owned(), CANNOT_FOLLOW));
+        self.cause
+            .lock()
+            .get_or_insert((reason.to_owned(), CANNOT_FOLLOW));
         // If even this cannot be said, the closed connection says enough.
-        let _ = self.say(kind::FAILED, &op::encode(&op::Failed { reason: reason.to_owned() }));
+        let _ = self.say(
+            kind::FAILED,
+            &op::encode(&op::Failed {
+                reason: reason.to_owned(),
+            }),
+        );
     }
 
     /// Serves the session until it ends. `hidden` is the hidden directory of this replica.
-    pub fn serve(self: &Arc<Session>, reader: FrameReader<Source>, hidden: &OwnedFd, exclude: Exclude) -> Ended {
+    pub fn serve(
+        self: &Arc<Session>,
+        reader: FrameReader<Source>,
+        hidden: &OwnedFd,
+        exclude: Exclude,
+    ) -> Ended {
         let (flushes, jobs) = bounded::<Flush>(FLUSH_QUEUE);
         let workers: Vec<_> = (0..APPLY_FLUSHERS)
             .filter_map(|number| {
                 let (session, jobs) = (self.clone(), jobs.clone());
-                std::thread::Builder::new().name(format!("disk-{number}")).spawn(move || session.flusher(&jobs)).ok()
+                std::thread::Builder::new()
+                    .name(format!("disk-{number}"))
+                    .spawn(move || session.flusher(&jobs))
+                    .ok()
             })
             .collect();
-        let ready = self.objects.take_nameless().and_then(|()| Target::new(&self.objects, hidden, exclude, self.activity_log.clone()));
+        let ready = self
+            .objects
+            .take_nameless()
+            .and_then(|()| Target::new(&self.objects, hidden, exclude, self.activity_log.clone()));
         let (ended, target) = match ready {
             Ok(target) => {
                 *self.owed.lock() = target.owed.clone();
                 self.receive(reader, target, &flushes)
             }
-            Err(why) => (ApplyError::System { what: "prepare the resync", why }.into(), None),
+            Err(why) => (
+                ApplyError::System {
+                    what: "prepare the resync",
+                    why,
+                }
+                .into(),
+                None,
+            ),
         };
         self.make_room_after(&ended, target);
         let misfit = matches!(&ended, Ended::Apply(error) if differs(error));
@@ -311,8 +356,13 @@ impl Session {
     /// What is here is not what both nodes take it for, and nobody knows in how much: the next resync compares
     /// everything.
     fn mark_all_dirty(&self) {
-        let Some(activity_log) = &self.activity_log else { return };
-        if let Err(why) = activity_log.begin().mark_keys(Aspect::ALL.into_iter().map(MarkKey::all)) {
+        let Some(activity_log) = &self.activity_log else {
+            return;
+        };
+        if let Err(why) = activity_log
+            .begin()
+            .mark_keys(Aspect::ALL.into_iter().map(MarkKey::all))
+        {
             tracing::error!(%why, "change tracking cannot be written");
         }
     }
@@ -325,7 +375,12 @@ impl Session {
     }
 
     /// Why it ended, and the resync if that was not over.
-    fn receive(&self, mut reader: FrameReader<Source>, target: Target, flushes: &Sender<Flush>) -> (Ended, Option<Target>) {
+    fn receive(
+        &self,
+        mut reader: FrameReader<Source>,
+        target: Target,
+        flushes: &Sender<Flush>,
+    ) -> (Ended, Option<Target>) {
         let mut order = Order {
             session: self,
             target: Some(target),
@@ -346,12 +401,23 @@ impl Session {
 
     /// Where a full disk was the end: else the next resync would end at the same place.
     fn make_room_after(&self, ended: &Ended, target: Option<Target>) {
-        if !matches!(ended, Ended::Apply(ApplyError::System { why: Errno::NOSPC | Errno::DQUOT, .. })) {
+        if !matches!(
+            ended,
+            Ended::Apply(ApplyError::System {
+                why: Errno::NOSPC | Errno::DQUOT,
+                ..
+            })
+        ) {
             return;
         }
         let made = match target {
             Some(mut target) => target.make_room(&self.objects),
-            None => told("keep", self.objects.keep().map_or(Ok(()), |keep| keep.give_up_for_room())),
+            None => told(
+                "keep",
+                self.objects
+                    .keep()
+                    .map_or(Ok(()), |keep| keep.give_up_for_room()),
+            ),
         };
         if let Err(why) = made {
             tracing::error!(%why, "what was kept or set aside cannot be given up for room");
@@ -379,7 +445,8 @@ impl Session {
             self.hang_up();
             return false;
         }
-        self.flush_us.store(began.elapsed().as_micros() as u64, SeqCst);
+        self.flush_us
+            .store(began.elapsed().as_micros() as u64, SeqCst);
         self.say(kind::ACK, &job.seq.to_le_bytes()).is_ok()
     }
 
@@ -387,17 +454,24 @@ impl Session {
         let words = |why: Errno| why.to_string();
         match &job.what {
             What::Objects(Touched::Nothing) | What::WriteBehind(..) => Ok(()),
-            What::Objects(Touched::Objects(objects)) => {
-                objects.iter().filter(|live| live.flushable()).try_for_each(|live| flush(live, job.data_only)).map_err(words)
-            }
+            What::Objects(Touched::Objects(objects)) => objects
+                .iter()
+                .filter(|live| live.flushable())
+                .try_for_each(|live| flush(live, job.data_only))
+                .map_err(words),
             What::All(floor, _) | What::InSync(floor) | What::Left(floor) => {
                 self.objects.write_old_times(0);
                 sys::syncfs(self.objects.root()).map_err(words)?;
                 point("flushed-all");
-                self.objects.table.commit(*floor).map_err(|why| why.to_string())?;
+                self.objects
+                    .table
+                    .commit(*floor)
+                    .map_err(|why| why.to_string())?;
                 point("committed");
                 match job.what {
-                    What::InSync(_) if self.has_failed() => Err("the session has failed meanwhile".into()),
+                    What::InSync(_) if self.has_failed() => {
+                        Err("the session has failed meanwhile".into())
+                    }
                     What::InSync(floor) => {
                         if let Some(purging) = self.purging.lock().take() {
                             purging.wait().map_err(words)?;
@@ -448,7 +522,8 @@ impl Inline {
             self.crowded -= 1;
             return false;
         }
-        session.flush_us.load(SeqCst) <= INLINE_FLUSH_US && !session.link.readable(Duration::ZERO).unwrap_or(true)
+        session.flush_us.load(SeqCst) <= INLINE_FLUSH_US
+            && !session.link.readable(Duration::ZERO).unwrap_or(true)
     }
 
     fn judge(&mut self, session: &Session) {
@@ -473,7 +548,11 @@ impl Order<'_> {
         let applied = self.session.applied.load(SeqCst) - before;
         // What only waits for the disk is acknowledged with its flush: one wake-up of the primary less. An idle pair's word is
         // answered by the thread that has woken up for it anyway.
-        let later = if self.due.is_empty() { 0 } else { self.due.len() as Seq + self.ahead };
+        let later = if self.due.is_empty() {
+            0
+        } else {
+            self.due.len() as Seq + self.ahead
+        };
         if applied > later || asked && applied == 0 {
             self.session.acknowledge()?;
         }
@@ -483,9 +562,16 @@ impl Order<'_> {
     fn flush_due(&mut self) -> Result<(), Ended> {
         let alone = self.due.len() == 1 && matches!(self.due[0].what, What::Objects(_));
         if alone && self.quick.allows(self.session) {
-            let going = self.due.pop().is_none_or(|flush| self.session.flush_and_say(&flush));
+            let going = self
+                .due
+                .pop()
+                .is_none_or(|flush| self.session.flush_and_say(&flush));
             self.quick.judge(self.session);
-            return if going { Ok(()) } else { Err(Ended::Nonsense("a flush failed".into())) };
+            return if going {
+                Ok(())
+            } else {
+                Err(Ended::Nonsense("a flush failed".into()))
+            };
         }
         for flush in self.due.drain(..) {
             // Bounded: when the disk is far behind, receiving waits for it, and so does the primary.
@@ -503,7 +589,11 @@ impl Order<'_> {
             self.flush_due()?;
         }
         let gives_up = || session.hung_up.load(SeqCst) || began.elapsed() > FLUSH_STILL;
-        session.write_order.wait(engine, seq, gives_up).then_some(()).ok_or(Ended::Sibling)
+        session
+            .write_order
+            .wait(engine, seq, gives_up)
+            .then_some(())
+            .ok_or(Ended::Sibling)
     }
 
     fn frame(&mut self, frame: &Frame<'_>) -> Result<(), Ended> {
@@ -517,16 +607,25 @@ impl Order<'_> {
         let seq = header.seq.get();
         let _span = tracing::debug_span!("operation", seq, kind = header.kind).entered();
         let applied = self.session.applied.load(SeqCst);
-        in_order((seq, header.after.get()), applied, self.open, self.first).map_err(Ended::Nonsense)?;
+        in_order((seq, header.after.get()), applied, self.open, self.first)
+            .map_err(Ended::Nonsense)?;
         self.first = false;
-        let (object, offset) =
-            place(header.kind, header.object.get(), header.offset.get(), frame.payload.len()).map_err(Ended::Nonsense)?;
+        let (object, offset) = place(
+            header.kind,
+            header.object.get(),
+            header.offset.get(),
+            frame.payload.len(),
+        )
+        .map_err(Ended::Nonsense)?;
         let op = Incoming {
             kind: header.kind,
             flags: header.flags,
             object,
             offset,
-            mtime: Stamp { sec: header.mtime_sec.get(), nsec: header.mtime_nsec.get() },
+            mtime: Stamp {
+                sec: header.mtime_sec.get(),
+                nsec: header.mtime_nsec.get(),
+            },
             aux: header.aux.get(),
             body: frame.body,
             payload: frame.payload,
@@ -551,7 +650,11 @@ impl Order<'_> {
         self.session.write_order.publish(seq);
         self.ahead += Seq::from(header.flags & op::AHEAD != 0);
         if let Some(what) = what {
-            let flush = Flush { seq, data_only: op.flags & op::VARIANT != 0 || op.kind == kind::WRITE, what };
+            let flush = Flush {
+                seq,
+                data_only: op.flags & op::VARIANT != 0 || op.kind == kind::WRITE,
+                what,
+            };
             self.due.push(flush);
         }
         Ok(())
@@ -566,7 +669,12 @@ impl Order<'_> {
             target.had_room()?;
         }
         let touched = match op.kind {
-            kind::SYNC_NAMES | kind::PARK | kind::PLACE | kind::SYNC_PURGE | kind::SYNC_META | kind::SYNC_GONE => {
+            kind::SYNC_NAMES
+            | kind::PARK
+            | kind::PLACE
+            | kind::SYNC_PURGE
+            | kind::SYNC_META
+            | kind::SYNC_GONE => {
                 self.target.as_mut().ok_or_else(over)?.step(objects, op)?;
                 Touched::Nothing
             }
@@ -584,12 +692,18 @@ impl Order<'_> {
         };
         let end = op.offset + op.payload.len() as u64;
         // A resync's own writes come without a time.
-        let streamed = op.kind == kind::WRITE && op.mtime == Stamp::default() && op.offset / WRITE_BEHIND < end / WRITE_BEHIND;
+        let streamed = op.kind == kind::WRITE
+            && op.mtime == Stamp::default()
+            && op.offset / WRITE_BEHIND < end / WRITE_BEHIND;
         if streamed
             && self.flushes.is_empty()
             && let Ok(live) = objects.live(op.object)
         {
-            let _ = self.flushes.try_send(Flush { seq: 0, data_only: true, what: What::WriteBehind(live, end) });
+            let _ = self.flushes.try_send(Flush {
+                seq: 0,
+                data_only: true,
+                what: What::WriteBehind(live, end),
+            });
         }
         Ok(stable.then_some(What::Objects(touched)))
     }
@@ -610,7 +724,12 @@ fn place(kind: u8, object: u64, offset: u64, length: usize) -> Result<(ObjectId,
 
 /// Whether a frame of operation `seq`, sent when everything up to `after` had been acknowledged, may come now. `open`: the
 /// operation of which more frames have to follow. `first`: it begins the session, with whatever number.
-fn in_order((seq, after): (Seq, Seq), applied: Seq, open: Option<Seq>, first: bool) -> Result<(), String> {
+fn in_order(
+    (seq, after): (Seq, Seq),
+    applied: Seq,
+    open: Option<Seq>,
+    first: bool,
+) -> Result<(), String> {
     let next = applied.checked_add(1).ok_or("it has no numbers left")?;
     let expected = open.unwrap_or(next);
     if seq != expected && !(first && seq > 0) {
@@ -618,7 +737,9 @@ fn in_order((seq, after): (Seq, Seq), applied: Seq, open: Option<Seq>, first: bo
     }
     // Once for an operation: of a session's first one nothing is applied before its last frame.
     if !first && open.is_none() && after > applied {
-        return Err(format!("operation {seq} comes after {after}, which was never acknowledged"));
+        return Err(format!(
+            "operation {seq} comes after {after}, which was never acknowledged"
+        ));
     }
     Ok(())
 }
@@ -633,7 +754,10 @@ mod tests {
     #[test]
     fn numbers_that_nobody_reaches_are_refused() {
         assert_eq!(place(kind::WRITE, 17, 4096, 10), Ok((ObjectId(17), 4096)));
-        assert!(place(kind::WRITE, 17, i64::MAX as u64, 1).is_err() && place(kind::WRITE, 17, u64::MAX, 1).is_err());
+        assert!(
+            place(kind::WRITE, 17, i64::MAX as u64, 1).is_err()
+                && place(kind::WRITE, 17, u64::MAX, 1).is_err()
+        );
         assert!(place(kind::CREATE, u64::MAX - 1, 0, 0).is_err());
         for kind in [kind::SYNC_DONE, kind::SYNC_ALL, kind::LEAVE] {
             assert!(place(kind, 1, 1000, 0).is_ok() && place(kind, 1, u64::MAX - 1, 0).is_err());
@@ -647,8 +771,15 @@ mod tests {
         assert_eq!(in_order((394, 393), 0, None, true), Ok(()));
         assert_eq!(in_order((394, 393), 0, Some(394), false), Ok(()));
         assert_eq!(in_order((395, 393), 394, None, false), Ok(()));
-        for wrong in [((396, 393), 394, None), ((395, 395), 394, None), ((395, 393), 393, Some(394))] {
-            assert!(in_order(wrong.0, wrong.1, wrong.2, false).is_err(), "{wrong:?}");
+        for wrong in [
+            ((396, 393), 394, None),
+            ((395, 395), 394, None),
+            ((395, 393), 393, Some(394)),
+        ] {
+            assert!(
+                in_order(wrong.0, wrong.1, wrong.2, false).is_err(),
+                "{wrong:?}"
+            );
         }
         assert!(in_order((0, 0), 0, None, true).is_err());
     }

@@ -45,8 +45,16 @@ impl WriteOrder {
     /// `memory` was not made by [`WriteOrder::memory`] for as many.
     pub fn join(memory: BorrowedFd<'_>, engines: &[String], place: usize) -> Sys<WriteOrder> {
         let all = sys::map_counters(memory, engines.len())?;
-        let others = engines.iter().cloned().zip(all).enumerate().filter(|(at, _)| *at != place);
-        Ok(WriteOrder { own: all.get(place), others: others.map(|(_, other)| other).collect() })
+        let others = engines
+            .iter()
+            .cloned()
+            .zip(all)
+            .enumerate()
+            .filter(|(at, _)| *at != place);
+        Ok(WriteOrder {
+            own: all.get(place),
+            others: others.map(|(_, other)| other).collect(),
+        })
     }
 
     pub(super) fn is_shared(&self) -> bool {
@@ -55,23 +63,35 @@ impl WriteOrder {
 
     /// On a primary: the secondary has everything up to `applied`.
     pub(super) fn arrived(&self, applied: Seq) {
-        self.own.inspect(|own| _ = own.number.fetch_update(SeqCst, SeqCst, |ahead| (ahead <= applied).then_some(0)));
+        self.own.inspect(|own| {
+            _ = own
+                .number
+                .fetch_update(SeqCst, SeqCst, |ahead| (ahead <= applied).then_some(0))
+        });
     }
 
     /// On a primary: the secondary is lost with what has not arrived; or no longer, because it may not lead any more.
     pub(super) fn hold(&self, holds: bool) {
         let Some(own) = self.own else { return };
         own.flag.store(holds.into(), SeqCst);
-        self.publish(if holds && own.number.load(SeqCst) > 0 { LOST } else { 0 });
+        self.publish(if holds && own.number.load(SeqCst) > 0 {
+            LOST
+        } else {
+            0
+        });
     }
 
     pub(super) fn another_holds(&self) -> bool {
-        self.others.iter().any(|(_, other)| other.flag.load(SeqCst) == 1)
+        self.others
+            .iter()
+            .any(|(_, other)| other.flag.load(SeqCst) == 1)
     }
 
     /// The other engines' names and numbers.
     pub(super) fn others(&self) -> impl Iterator<Item = (&str, Seq)> {
-        self.others.iter().map(|(name, other)| (name.as_str(), other.number.load(SeqCst)))
+        self.others
+            .iter()
+            .map(|(name, other)| (name.as_str(), other.number.load(SeqCst)))
     }
 
     pub(super) fn publish(&self, seq: Seq) {
@@ -97,7 +117,13 @@ impl WriteOrder {
 
     /// Waits until `engine` has applied `seq`. False if it never will, or the caller `gives_up`.
     pub(super) fn wait(&self, engine: &[u8], seq: Seq, gives_up: impl Fn() -> bool) -> bool {
-        let Some((_, other)) = self.others.iter().find(|(name, _)| name.as_bytes() == engine) else { return false };
+        let Some((_, other)) = self
+            .others
+            .iter()
+            .find(|(name, _)| name.as_bytes() == engine)
+        else {
+            return false;
+        };
         let is_applied = || other.number.load(SeqCst) >= seq;
         while !is_applied() {
             if seq == LOST || other.flag.load(SeqCst) == 0 || gives_up() {
@@ -105,7 +131,10 @@ impl WriteOrder {
             }
             let seen = other.futex.fetch_or(1, SeqCst) | 1;
             if !is_applied() {
-                let look = futex::Timespec { tv_sec: 0, tv_nsec: ORDER_LOOK.subsec_nanos().into() };
+                let look = futex::Timespec {
+                    tv_sec: 0,
+                    tv_nsec: ORDER_LOOK.subsec_nanos().into(),
+                };
                 // Woken, interrupted or late: the numbers decide.
                 let _ = futex::wait(&other.futex, futex::Flags::empty(), seen, Some(&look));
             }
@@ -121,7 +150,9 @@ mod tests {
 
     fn data_and_wal() -> [WriteOrder; 2] {
         let memory = WriteOrder::memory(2).unwrap();
-        [0, 1].map(|place| WriteOrder::join(memory.as_fd(), &["data".into(), "wal".into()], place).unwrap())
+        [0, 1].map(|place| {
+            WriteOrder::join(memory.as_fd(), &["data".into(), "wal".into()], place).unwrap()
+        })
     }
 
     #[test]
@@ -147,7 +178,11 @@ mod tests {
         let [data, wal] = data_and_wal();
         wal.begin_session();
         wal.publish(7);
-        assert!(!data.wait(b"wal", LOST, || false) && !data.wait(b"wal", 8, || true) && !data.wait(b"logs", 1, || false));
+        assert!(
+            !data.wait(b"wal", LOST, || false)
+                && !data.wait(b"wal", 8, || true)
+                && !data.wait(b"logs", 1, || false)
+        );
         wal.end_session();
         assert!(data.wait(b"wal", 7, || false) && !data.wait(b"wal", 8, || false));
         wal.begin_session();

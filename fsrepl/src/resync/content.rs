@@ -9,7 +9,8 @@ use super::source::{BulkChannel, Glance, ResyncError, Round, Sync};
 use crate::apply::read_xattrs;
 use crate::id::{ObjectId, Stamp};
 use crate::limits::{
-    COMPARE_BLOCK, COMPARE_FINE, FRAME_BODY, JOURNAL_EXTENT, RESYNC_AHEAD, RESYNC_PIECE, RESYNC_QUESTION, RESYNC_ROUND, RESYNC_ROUND_BYTES,
+    COMPARE_BLOCK, COMPARE_FINE, FRAME_BODY, JOURNAL_EXTENT, RESYNC_AHEAD, RESYNC_PIECE,
+    RESYNC_QUESTION, RESYNC_ROUND, RESYNC_ROUND_BYTES,
 };
 use crate::objects::{Kind, OpenObject, credentials, flags, mtime};
 use crate::op::{self, Fallocate, Op, Question, Said, SyncMeta, Xattr, kind};
@@ -75,7 +76,12 @@ impl Sync<'_> {
     }
 
     /// Compares size and time of a file.
-    fn glance(&mut self, id: ObjectId, size: u64, there: Option<(u64, Stamp)>) -> Result<(), ResyncError> {
+    fn glance(
+        &mut self,
+        id: ObjectId,
+        size: u64,
+        there: Option<(u64, Stamp)>,
+    ) -> Result<(), ResyncError> {
         let volume = self.volume;
         let _held = volume.objects.locks.one(id);
         match self.open(id)? {
@@ -143,7 +149,11 @@ impl Sync<'_> {
             objects.times.overlay(id, &mut stat);
             Ok((live, stat))
         };
-        let found = if volume.stays(id) { None } else { Self::unless_gone(id, open())? };
+        let found = if volume.stays(id) {
+            None
+        } else {
+            Self::unless_gone(id, open())?
+        };
         if found.is_none() {
             self.gone(id)?;
         }
@@ -153,12 +163,21 @@ impl Sync<'_> {
     /// Its attributes, and then the secondary knows the object.
     fn finish(&mut self, id: ObjectId, live: &OpenObject, stat: &Stat) -> Result<(), ResyncError> {
         self.meta(id, live, stat)?;
-        self.volume.objects.table.change(id, |entry| entry.content_epoch = self.epoch);
+        self.volume
+            .objects
+            .table
+            .change(id, |entry| entry.content_epoch = self.epoch);
         Ok(())
     }
 
     /// Compares the beginning of a range, and sends what differs, unless finer digests have to tell more.
-    fn compare(&mut self, id: ObjectId, file: &mut File, live: &OpenObject, (from, to): Range) -> Result<(), ResyncError> {
+    fn compare(
+        &mut self,
+        id: ObjectId,
+        file: &mut File,
+        live: &OpenObject,
+        (from, to): Range,
+    ) -> Result<(), ResyncError> {
         let local = |why| ResyncError::Local(id, why);
         // A long hole at once, anything else by pieces.
         let data = next_data(live, from).map_err(local)?.unwrap_or(to).min(to);
@@ -185,23 +204,38 @@ impl Sync<'_> {
         let before = self.progress.bytes.2.load(Relaxed);
         for todo in todo {
             match todo {
-                Todo::Hole(offset, length) if file.lacks_hole(offset, length) => self.punch(id, offset, length)?,
+                Todo::Hole(offset, length) if file.lacks_hole(offset, length) => {
+                    self.punch(id, offset, length)?
+                }
                 Todo::Hole(..) => {}
                 Todo::Block(offset, data) => self.block(id, file, live, offset, &data)?,
             }
         }
-        self.contents.density.note(until - from, self.progress.bytes.2.load(Relaxed) - before);
+        self.contents
+            .density
+            .note(until - from, self.progress.bytes.2.load(Relaxed) - before);
         self.progress.bytes.1.fetch_add(until - from, Relaxed);
         Ok(())
     }
 
     fn punch(&mut self, id: ObjectId, offset: u64, length: u64) -> Result<(), ResyncError> {
-        let op = Op { offset, aux: PUNCH, ..Op::new(kind::FALLOCATE, id).body(&Fallocate { length }) };
+        let op = Op {
+            offset,
+            aux: PUNCH,
+            ..Op::new(kind::FALLOCATE, id).body(&Fallocate { length })
+        };
         self.push(&op, false).map(drop)
     }
 
     /// One block that differs: its data is sent as far as it does, its holes stay holes.
-    fn block(&mut self, id: ObjectId, file: &File, live: &OpenObject, offset: u64, data: &[u8]) -> Result<(), ResyncError> {
+    fn block(
+        &mut self,
+        id: ObjectId,
+        file: &File,
+        live: &OpenObject,
+        offset: u64,
+        data: &[u8],
+    ) -> Result<(), ResyncError> {
         if !file.is_refined(offset) {
             return self.data(id, live, offset, data, file.is_occupied(offset));
         }
@@ -217,7 +251,14 @@ impl Sync<'_> {
         Ok(())
     }
 
-    fn data(&mut self, id: ObjectId, live: &OpenObject, offset: u64, data: &[u8], occupied: bool) -> Result<(), ResyncError> {
+    fn data(
+        &mut self,
+        id: ObjectId,
+        live: &OpenObject,
+        offset: u64,
+        data: &[u8],
+        occupied: bool,
+    ) -> Result<(), ResyncError> {
         let local = |why| ResyncError::Local(id, why);
         let end = offset + data.len() as u64;
         let mut at = offset;
@@ -230,7 +271,11 @@ impl Sync<'_> {
                 break;
             }
             let hole = next_hole(live, begin).map_err(local)?.min(end);
-            self.write(id, begin, &data[(begin - offset) as usize..(hole - offset) as usize])?;
+            self.write(
+                id,
+                begin,
+                &data[(begin - offset) as usize..(hole - offset) as usize],
+            )?;
             at = hole;
         }
         Ok(())
@@ -238,17 +283,34 @@ impl Sync<'_> {
 
     fn write(&mut self, id: ObjectId, offset: u64, data: &[u8]) -> Result<(), ResyncError> {
         self.progress.bytes.2.fetch_add(data.len() as u64, Relaxed);
-        self.push(&Op { offset, payload: data, ..Op::new(kind::WRITE, id) }, false).map(drop)
+        self.push(
+            &Op {
+                offset,
+                payload: data,
+                ..Op::new(kind::WRITE, id)
+            },
+            false,
+        )
+        .map(drop)
     }
 
     /// Sends the beginning of a range without comparing.
-    fn plain(&mut self, id: ObjectId, file: &mut File, live: &OpenObject, (from, to): Range) -> Result<(), ResyncError> {
+    fn plain(
+        &mut self,
+        id: ObjectId,
+        file: &mut File,
+        live: &OpenObject,
+        (from, to): Range,
+    ) -> Result<(), ResyncError> {
         let local = |why| ResyncError::Local(id, why);
         let data = next_data(live, from).map_err(local)?.unwrap_or(to).min(to);
         if data > from && file.is_occupied(from) {
             self.punch(id, from, data - from)?;
         }
-        let until = next_hole(live, data).map_err(local)?.min(to).min(data + RESYNC_PIECE as u64);
+        let until = next_hole(live, data)
+            .map_err(local)?
+            .min(to)
+            .min(data + RESYNC_PIECE as u64);
         let mut reached = data;
         if data < until {
             let mut buffer = std::mem::take(&mut self.buffer);
@@ -263,17 +325,46 @@ impl Sync<'_> {
         Ok(())
     }
 
-    pub(super) fn meta(&mut self, id: ObjectId, live: &OpenObject, stat: &Stat) -> Result<(), ResyncError> {
-        let Some(xattrs) = Self::unless_gone(id, read_xattrs(live.as_fd()))? else { return Ok(()) };
+    pub(super) fn meta(
+        &mut self,
+        id: ObjectId,
+        live: &OpenObject,
+        stat: &Stat,
+    ) -> Result<(), ResyncError> {
+        let Some(xattrs) = Self::unless_gone(id, read_xattrs(live.as_fd()))? else {
+            return Ok(());
+        };
         let file = live.kind == Kind::File;
-        let flags = if file || live.kind == Kind::Directory { flags::get(live) } else { None };
+        let flags = if file || live.kind == Kind::Directory {
+            flags::get(live)
+        } else {
+            None
+        };
         let (xattrs, large) = split_large(xattrs);
-        let body =
-            SyncMeta { mode: stat.st_mode, uid: stat.st_uid, gid: stat.st_gid, size: file.then_some(stat.st_size as u64), xattrs, flags };
-        self.push(&Op::new(kind::SYNC_META, id).mtime(mtime(stat)).body(&body), false)?;
+        let body = SyncMeta {
+            mode: stat.st_mode,
+            uid: stat.st_uid,
+            gid: stat.st_gid,
+            size: file.then_some(stat.st_size as u64),
+            xattrs,
+            flags,
+        };
+        self.push(
+            &Op::new(kind::SYNC_META, id).mtime(mtime(stat)).body(&body),
+            false,
+        )?;
         for (name, value) in large {
-            let body = Xattr { name, mode: stat.st_mode & 0o7777 };
-            self.push(&Op { payload: &value, ..Op::new(kind::SETXATTR, id).mtime(mtime(stat)).body(&body) }, false)?;
+            let body = Xattr {
+                name,
+                mode: stat.st_mode & 0o7777,
+            };
+            self.push(
+                &Op {
+                    payload: &value,
+                    ..Op::new(kind::SETXATTR, id).mtime(mtime(stat)).body(&body)
+                },
+                false,
+            )?;
         }
         Ok(())
     }
@@ -296,21 +387,36 @@ fn split_large(xattrs: Xattrs) -> (Xattrs, Xattrs) {
 
 impl Sync<'_> {
     /// The next round, with its question answered; others are asked ahead meanwhile.
-    pub(super) fn next_round(&mut self, ask: &mut dyn BulkChannel) -> Result<Option<Round>, ResyncError> {
+    pub(super) fn next_round(
+        &mut self,
+        ask: &mut dyn BulkChannel,
+    ) -> Result<Option<Round>, ResyncError> {
         while self.contents.rounds.len() <= RESYNC_AHEAD {
-            let Some(round) = self.make_round(ask)? else { break };
+            let Some(round) = self.make_round(ask)? else {
+                break;
+            };
             self.contents.rounds.push_back(round);
         }
-        let Some(mut round) = self.contents.rounds.pop_front() else { return Ok(None) };
-        let first = round.parts.first().map(|part| part.id).or(round.glances.first().map(|glance| glance.id));
+        let Some(mut round) = self.contents.rounds.pop_front() else {
+            return Ok(None);
+        };
+        let first = round
+            .parts
+            .first()
+            .map(|part| part.id)
+            .or(round.glances.first().map(|glance| glance.id));
         *self.progress.doing.lock() = Doing::Content(first.unwrap_or_default());
         if let Some((number, places)) = round.asked.take() {
             match self.answer(ask, number)? {
                 Said::Digests(said) if said.len() == places.len() => {
-                    said.iter().zip(places).for_each(|(said, (part, from))| round.parts[part].there.enter(from, said, COMPARE_BLOCK));
+                    said.iter().zip(places).for_each(|(said, (part, from))| {
+                        round.parts[part].there.enter(from, said, COMPARE_BLOCK)
+                    });
                 }
                 Said::Stats(said) if said.len() == round.glances.len() => {
-                    said.into_iter().zip(&mut round.glances).for_each(|(stats, glance)| glance.there = stats);
+                    said.into_iter()
+                        .zip(&mut round.glances)
+                        .for_each(|(stats, glance)| glance.there = stats);
                 }
                 _ => return Err(ResyncError::nonsense()),
             }
@@ -325,7 +431,8 @@ impl Sync<'_> {
 
     fn make_round(&mut self, ask: &mut dyn BulkChannel) -> Result<Option<Round>, ResyncError> {
         let glance = self.scope.everything && !self.plan.hash;
-        let (mut round, mut pieces, mut places, mut bytes) = (Round::default(), Vec::new(), Vec::new(), 0);
+        let (mut round, mut pieces, mut places, mut bytes) =
+            (Round::default(), Vec::new(), Vec::new(), 0);
         // A file that does not fit ends it: of each there is one part in a round.
         while round.parts.len() + round.glances.len() < RESYNC_ROUND && bytes < RESYNC_ROUND_BYTES {
             let most = RESYNC_ROUND_BYTES - bytes;
@@ -341,9 +448,18 @@ impl Sync<'_> {
                 // Questions of one kind in a round.
                 break;
             } else if let Some((id, size)) = self.contents.listed.pop_front() {
-                let file = self.volume.objects.table.look(id, |entry| entry.kind) == Some(Kind::File);
-                if glance && file && !self.empty.contains(id) && !self.contents.files.contains_key(&id.0) {
-                    round.glances.push(Glance { id, size, there: None });
+                let file =
+                    self.volume.objects.table.look(id, |entry| entry.kind) == Some(Kind::File);
+                if glance
+                    && file
+                    && !self.empty.contains(id)
+                    && !self.contents.files.contains_key(&id.0)
+                {
+                    round.glances.push(Glance {
+                        id,
+                        size,
+                        there: None,
+                    });
                     continue;
                 }
                 self.begin_object(id, size, most)?
@@ -367,7 +483,10 @@ impl Sync<'_> {
             }
         }
         let question = if !pieces.is_empty() {
-            Question::Digests { block: COMPARE_BLOCK as u32, pieces }
+            Question::Digests {
+                block: COMPARE_BLOCK as u32,
+                pieces,
+            }
         } else if !round.glances.is_empty() {
             Question::Stats(round.glances.iter().map(|glance| glance.id).collect())
         } else {
@@ -381,32 +500,60 @@ impl Sync<'_> {
     /// than a digest is worth and known to differ, and what most likely differs throughout.
     fn worth_asking(&mut self, part: &Part) -> bool {
         let bytes = part.ranges.iter().map(|(from, to)| to - from).sum();
-        let Some(file) = self.contents.files.get(&part.id.0) else { return false };
+        let Some(file) = self.contents.files.get(&part.id.0) else {
+            return false;
+        };
         let small = !self.scope.everything && part.last && file.marked <= COMPARE_FINE as u64;
         !file.empty && !part.ranges.is_empty() && !small && !self.contents.density.passes(bytes)
     }
 
     /// Its first part; none if there is nothing to do any more.
-    fn begin_object(&mut self, id: ObjectId, size: u64, most: u64) -> Result<Option<Part>, ResyncError> {
+    fn begin_object(
+        &mut self,
+        id: ObjectId,
+        size: u64,
+        most: u64,
+    ) -> Result<Option<Part>, ResyncError> {
         let volume = self.volume;
         // Under another name it was here before, or it was born known. What is under way is not begun a second time: if its data was
         // shifted meanwhile, it is among what has arrived.
         let mut gone = self.is_gone(id);
-        if !gone && !volume.content_known(id, self.epoch) && !self.contents.files.contains_key(&id.0) {
+        if !gone
+            && !volume.content_known(id, self.epoch)
+            && !self.contents.files.contains_key(&id.0)
+        {
             if volume.objects.table.look(id, |entry| entry.kind) != Some(Kind::File) {
                 return Ok(Some(self.contents.files.entry(id.0).or_default().rest(id)));
             }
             let whole = self.scope.unknown(id);
             // Whoever has to begin again finds something there.
             if whole && self.empty.remove(id) {
-                let file = self.contents.files.entry(id.0).or_insert(File::new(whole, true, u64::MAX, vec![(0, u64::MAX)]));
+                let file = self.contents.files.entry(id.0).or_insert(File::new(
+                    whole,
+                    true,
+                    u64::MAX,
+                    vec![(0, u64::MAX)],
+                ));
                 return Ok(Some(file.rest(id)));
             }
             if let Some(live) = Self::unless_gone(id, volume.objects.for_reading(id))? {
-                let now = rustix::fs::fstat(&*live).map_err(|why| ResyncError::Local(id, why))?.st_size as u64;
+                let now = rustix::fs::fstat(&*live)
+                    .map_err(|why| ResyncError::Local(id, why))?
+                    .st_size as u64;
                 // To their ends: the file may grow into them.
-                let marked = || self.scope.extents(id).iter().map(|at| (*at, at + JOURNAL_EXTENT)).collect();
-                let file = File::new(whole, false, now, if whole { vec![(0, now)] } else { marked() });
+                let marked = || {
+                    self.scope
+                        .extents(id)
+                        .iter()
+                        .map(|at| (*at, at + JOURNAL_EXTENT))
+                        .collect()
+                };
+                let file = File::new(
+                    whole,
+                    false,
+                    now,
+                    if whole { vec![(0, now)] } else { marked() },
+                );
                 self.contents.files.insert(id.0, file);
                 return Ok(Some(self.next_part(id, &live, most)));
             }
@@ -414,7 +561,11 @@ impl Sync<'_> {
         }
         self.progress.files.1.fetch_add(1, Relaxed);
         self.progress.bytes.1.fetch_add(size, Relaxed);
-        if gone { self.gone(id).map(|()| None) } else { Ok(None) }
+        if gone {
+            self.gone(id).map(|()| None)
+        } else {
+            Ok(None)
+        }
     }
 
     fn next_part(&mut self, id: ObjectId, live: &OpenObject, most: u64) -> Part {
@@ -427,17 +578,34 @@ impl Sync<'_> {
     }
 
     /// Asks for finer digests of blocks that differ.
-    pub(super) fn refine(&mut self, ask: &mut dyn BulkChannel, files: &mut [(ObjectId, File)]) -> Result<(), ResyncError> {
-        let blocks = files.iter().flat_map(|(id, file)| file.unsure.iter().map(|at| (*id, *at, COMPARE_BLOCK as u32)));
+    pub(super) fn refine(
+        &mut self,
+        ask: &mut dyn BulkChannel,
+        files: &mut [(ObjectId, File)],
+    ) -> Result<(), ResyncError> {
+        let blocks = files.iter().flat_map(|(id, file)| {
+            file.unsure
+                .iter()
+                .map(|at| (*id, *at, COMPARE_BLOCK as u32))
+        });
         let pieces: Vec<_> = blocks.collect();
         let count = pieces.len();
-        let number = self.ask(ask, Question::Digests { block: COMPARE_FINE as u32, pieces }, self.named)?;
+        let number = self.ask(
+            ask,
+            Question::Digests {
+                block: COMPARE_FINE as u32,
+                pieces,
+            },
+            self.named,
+        )?;
         let said = match self.answer(ask, number)? {
             Said::Digests(said) if said.len() == count => said,
             _ => return Err(ResyncError::nonsense()),
         };
         let mut said = said.iter();
-        files.iter_mut().for_each(|(_, file)| file.refined(&mut said));
+        files
+            .iter_mut()
+            .for_each(|(_, file)| file.refined(&mut said));
         Ok(())
     }
 }
@@ -445,14 +613,18 @@ impl Sync<'_> {
 /// Pieces that one digest answer covers each.
 fn pieces_of(ranges: &VecDeque<(u64, u64)>) -> Vec<(u64, u64)> {
     // Long holes are no pieces: they are told as such.
-    let short = ranges.iter().filter(|(from, to)| to - from <= 2 * RESYNC_ROUND_BYTES);
+    let short = ranges
+        .iter()
+        .filter(|(from, to)| to - from <= 2 * RESYNC_ROUND_BYTES);
     let mut pieces: Vec<(u64, u64)> = Vec::new();
     for &(from, to) in short {
         for at in (from..to).step_by(RESYNC_QUESTION) {
             let until = (at + RESYNC_QUESTION as u64).min(to);
             match pieces.last_mut() {
                 // A hole and the data behind it are one piece.
-                Some((first, last)) if *last == at && until - *first <= RESYNC_QUESTION as u64 => *last = until,
+                Some((first, last)) if *last == at && until - *first <= RESYNC_QUESTION as u64 => {
+                    *last = until
+                }
                 _ => pieces.push((at, until)),
             }
         }

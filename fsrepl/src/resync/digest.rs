@@ -1,7 +1,10 @@
 //! What content is, in blake3 digests of blocks: compared instead of sent, where that pays.
 
 use crate::id::ObjectId;
-use crate::limits::{COMPARE_BLOCK, COMPARE_FINE, DIRECT_ALIGN, RESYNC_PIECE, RESYNC_ROUND, RESYNC_ROUND_BYTES, RESYNC_UNASKED};
+use crate::limits::{
+    COMPARE_BLOCK, COMPARE_FINE, DIRECT_ALIGN, RESYNC_PIECE, RESYNC_ROUND, RESYNC_ROUND_BYTES,
+    RESYNC_UNASKED,
+};
 use crate::objects::{Kind, Objects, mtime};
 use crate::op::{Bytes, Digests};
 use crate::sys::{self, Sys, next_data, next_hole, read_fully};
@@ -43,18 +46,30 @@ impl<'a> Reader<'a> {
     }
 
     /// As [`blocks`]. Offset and block have to be multiples of [`DIRECT_ALIGN`] for direct reading.
-    pub fn blocks(&self, offset: u64, length: u64, block: usize, each: impl FnMut(u64, &[u8])) -> Sys<()> {
+    pub fn blocks(
+        &self,
+        offset: u64,
+        length: u64,
+        block: usize,
+        each: impl FnMut(u64, &[u8]),
+    ) -> Sys<()> {
         match self {
             Reader::Cached(fd) => blocks(*fd, offset, length, block, each),
             Reader::Direct(fd) => {
                 // What is beyond the end of the range is read as well, and not given.
                 let end = offset + length;
                 let mut each = each;
-                blocks_by(fd.as_fd(), (offset, length.next_multiple_of(DIRECT_ALIGN as u64)), block, read_direct, |at, data| {
-                    if at < end {
-                        each(at, &data[..data.len().min((end - at) as usize)]);
-                    }
-                })
+                blocks_by(
+                    fd.as_fd(),
+                    (offset, length.next_multiple_of(DIRECT_ALIGN as u64)),
+                    block,
+                    read_direct,
+                    |at, data| {
+                        if at < end {
+                            each(at, &data[..data.len().min((end - at) as usize)]);
+                        }
+                    },
+                )
             }
         }
     }
@@ -64,7 +79,9 @@ impl Reader<'_> {
     /// Digests of the blocks of a range.
     pub fn digests(&self, offset: u64, length: u64, block: usize) -> Sys<Vec<Digest>> {
         let mut digests = vec![HOLE; length.div_ceil(block as u64) as usize];
-        self.blocks(offset, length, block, |at, data| digests[(at - offset) as usize / block] = of(data))?;
+        self.blocks(offset, length, block, |at, data| {
+            digests[(at - offset) as usize / block] = of(data)
+        })?;
         Ok(digests)
     }
 }
@@ -85,7 +102,13 @@ fn read_direct(fd: BorrowedFd<'_>, offset: u64, into: &mut [u8]) -> Sys<usize> {
 
 /// Gives each block of `length` bytes from `offset` on that holds data to `each`, with its offset. Holes are not
 /// read, and zeros that take no space are not the zeros that do: a block without data is not given.
-pub fn blocks(live: impl AsFd, offset: u64, length: u64, block: usize, each: impl FnMut(u64, &[u8])) -> Sys<()> {
+pub fn blocks(
+    live: impl AsFd,
+    offset: u64,
+    length: u64,
+    block: usize,
+    each: impl FnMut(u64, &[u8]),
+) -> Sys<()> {
     blocks_by(live.as_fd(), (offset, length), block, read_fully, each)
 }
 
@@ -119,11 +142,15 @@ fn by_pieces(
     let end = offset + length;
     let mut at = offset;
     while at < end {
-        let Some(data) = next_data(live, at)?.filter(|data| *data < end) else { return Ok(()) };
+        let Some(data) = next_data(live, at)?.filter(|data| *data < end) else {
+            return Ok(());
+        };
         let first = (data - data % block as u64).max(at);
         let run = next_hole(live, data)?.min(end);
         // Whole blocks, and not more than a piece at a time.
-        let until = (run.next_multiple_of(block as u64)).min(end).min(first + (COMPARE_BLOCK * 16) as u64);
+        let until = (run.next_multiple_of(block as u64))
+            .min(end)
+            .min(first + (COMPARE_BLOCK * 16) as u64);
         let wanted = (until - first) as usize;
         let needed = wanted.next_multiple_of(DIRECT_ALIGN) + DIRECT_ALIGN;
         if memory.len() < needed {
@@ -149,27 +176,44 @@ pub fn answer(objects: &Objects, block: u32, pieces: &[(ObjectId, u64, u32)]) ->
 }
 
 /// The same; `direct`: as the disk has it.
-pub fn answer_from(objects: &Objects, direct: bool, block: u32, pieces: &[(ObjectId, u64, u32)]) -> Digests {
+pub fn answer_from(
+    objects: &Objects,
+    direct: bool,
+    block: u32,
+    pieces: &[(ObjectId, u64, u32)],
+) -> Digests {
     crate::objects::credentials::as_root();
-    let block = if block as usize == COMPARE_FINE { COMPARE_FINE } else { COMPARE_BLOCK };
+    let block = if block as usize == COMPARE_FINE {
+        COMPARE_FINE
+    } else {
+        COMPARE_BLOCK
+    };
     let mut room = 2 * RESYNC_ROUND_BYTES;
     let mut piece = |id: ObjectId, offset: u64, length: u32| -> Sys<(u64, Bytes)> {
         let live = objects.for_reading(id)?;
         let source = Reader::of(live.as_fd(), direct)?;
         let size = rustix::fs::fstat(&*live)?.st_size as u64;
         // Whole blocks: the beginning of one says nothing of it.
-        let length = u64::from(length).min(room - room % block as u64).min(size.saturating_sub(offset));
+        let length = u64::from(length)
+            .min(room - room % block as u64)
+            .min(size.saturating_sub(offset));
         room -= length;
         Ok((size, pack(&source.digests(offset, length, block)?)))
     };
-    pieces.iter().map(|(id, offset, length)| piece(*id, *offset, *length).unwrap_or((UNKNOWN, Bytes::new()))).collect()
+    pieces
+        .iter()
+        .map(|(id, offset, length)| piece(*id, *offset, *length).unwrap_or((UNKNOWN, Bytes::new())))
+        .collect()
 }
 
 /// Sizes and modification times, as far as the secondary has these files.
 pub fn stats(objects: &Objects, ids: &[ObjectId]) -> Vec<Option<(u64, crate::id::Stamp)>> {
     crate::objects::credentials::as_root();
     let stat = |id: &ObjectId| {
-        let live = objects.any_fd(*id).ok().filter(|live| live.kind == Kind::File)?;
+        let live = objects
+            .any_fd(*id)
+            .ok()
+            .filter(|live| live.kind == Kind::File)?;
         let mut stat = rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH).ok()?;
         objects.times.overlay(*id, &mut stat);
         Some((stat.st_size as u64, mtime(&stat)))
@@ -180,10 +224,16 @@ pub fn stats(objects: &Objects, ids: &[ObjectId]) -> Vec<Option<(u64, crate::id:
 /// Digests of consecutive blocks as they travel, as many as one piece has: how many (u16), one bit for each that has data, and the digests of
 /// those. Sparse files are mostly holes, and a hole costs a bit.
 pub fn pack(digests: &[Digest]) -> Bytes {
-    let Ok(count @ 1..) = u16::try_from(digests.len()) else { return Bytes::new() };
+    let Ok(count @ 1..) = u16::try_from(digests.len()) else {
+        return Bytes::new();
+    };
     let mut bits = vec![0; digests.len().div_ceil(8)];
     let mut data = Vec::new();
-    for (number, digest) in digests.iter().enumerate().filter(|(_, digest)| **digest != HOLE) {
+    for (number, digest) in digests
+        .iter()
+        .enumerate()
+        .filter(|(_, digest)| **digest != HOLE)
+    {
         bits[number / 8] |= 1 << (number % 8);
         data.extend(digest);
     }
@@ -192,16 +242,22 @@ pub fn pack(digests: &[Digest]) -> Bytes {
 
 /// The digests; of what is no such answer, as many as are sure. What is missing may hold anything.
 pub fn unpack(packed: &[u8]) -> Vec<Digest> {
-    let Some((count, rest)) = packed.split_first_chunk() else { return Vec::new() };
+    let Some((count, rest)) = packed.split_first_chunk() else {
+        return Vec::new();
+    };
     let count = usize::from(u16::from_le_bytes(*count));
-    let Some((bits, mut data)) = rest.split_at_checked(count.div_ceil(8)) else { return Vec::new() };
+    let Some((bits, mut data)) = rest.split_at_checked(count.div_ceil(8)) else {
+        return Vec::new();
+    };
     let mut digests = Vec::with_capacity(count);
     for number in 0..count {
         if bits[number / 8] & 1 << (number % 8) == 0 {
             digests.push(HOLE);
             continue;
         }
-        let Some((digest, rest)) = data.split_first_chunk() else { break };
+        let Some((digest, rest)) = data.split_first_chunk() else {
+            break;
+        };
         digests.push(*digest);
         data = rest;
     }
@@ -238,7 +294,10 @@ impl Density {
 
     /// All of a round was looked at.
     pub fn end_round(&mut self) {
-        let (compared, sent) = (std::mem::take(&mut self.compared), std::mem::take(&mut self.sent));
+        let (compared, sent) = (
+            std::mem::take(&mut self.compared),
+            std::mem::take(&mut self.sent),
+        );
         if compared < RESYNC_PIECE as u64 {
             return;
         }
@@ -279,13 +338,37 @@ mod tests {
         file.write_all_at(&[7; COMPARE_BLOCK], 3 * block).unwrap();
         file.write_all_at(&[0; COMPARE_BLOCK], 5 * block).unwrap();
         file.write_all_at(b"end", 7 * block).unwrap();
-        let root = rustix::fs::open(temp.path(), OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
+        let root = rustix::fs::open(
+            temp.path(),
+            OFlags::RDONLY | OFlags::DIRECTORY,
+            Mode::empty(),
+        )
+        .unwrap();
         let objects = Objects::new(root).unwrap();
         let stat = rustix::fs::statat(objects.root(), c"file", AtFlags::empty()).unwrap();
-        let id = objects.identify(objects.root(), ObjectId::ROOT, c"file", &stat).unwrap();
-        let answers = answer(&objects, block as u32, &[(id, 0, 16 << 16), (id, 9 * block, 65536), (ObjectId(99), 0, 1)]);
+        let id = objects
+            .identify(objects.root(), ObjectId::ROOT, c"file", &stat)
+            .unwrap();
+        let answers = answer(
+            &objects,
+            block as u32,
+            &[
+                (id, 0, 16 << 16),
+                (id, 9 * block, 65536),
+                (ObjectId(99), 0, 1),
+            ],
+        );
         let (size, digests) = &answers[0];
-        let expected = [HOLE, HOLE, HOLE, of(&[7; COMPARE_BLOCK]), HOLE, of(&[0; COMPARE_BLOCK]), HOLE, of(b"end")];
+        let expected = [
+            HOLE,
+            HOLE,
+            HOLE,
+            of(&[7; COMPARE_BLOCK]),
+            HOLE,
+            of(&[0; COMPARE_BLOCK]),
+            HOLE,
+            of(b"end"),
+        ];
         assert_eq!(*size, 7 * block + 3);
         assert_eq!(unpack(digests), expected);
         assert_eq!(answers[1], (7 * block + 3, Bytes::new()));
@@ -365,7 +448,11 @@ mod tests {
         assert!(!density.passes(ROUND));
         density.note(ROUND, ROUND);
         density.end_round();
-        assert!(!density.passes(RESYNC_PIECE as u64 - 1) && density.passes(ROUND) && !density.passes(ROUND));
+        assert!(
+            !density.passes(RESYNC_PIECE as u64 - 1)
+                && density.passes(ROUND)
+                && !density.passes(ROUND)
+        );
     }
 
     proptest! {

@@ -41,8 +41,14 @@ impl There {
             return;
         }
         self.size = Some(*size);
-        let known = if block == COMPARE_FINE { &mut self.fine } else { &mut self.coarse };
-        let digests = digest::unpack(digests).into_iter().take(RESYNC_QUESTION / block);
+        let known = if block == COMPARE_FINE {
+            &mut self.fine
+        } else {
+            &mut self.coarse
+        };
+        let digests = digest::unpack(digests)
+            .into_iter()
+            .take(RESYNC_QUESTION / block);
         known.extend((from..).step_by(block).zip(digests));
     }
 }
@@ -121,19 +127,45 @@ pub struct File {
 impl File {
     /// One of `size` bytes.
     pub fn new(whole: bool, empty: bool, size: u64, unasked: Vec<Range>) -> File {
-        let marked = unasked.iter().map(|(from, to)| to.min(&size).saturating_sub(*from)).sum();
-        File { whole, empty, marked, unasked: unasked.into(), ..File::default() }
+        let marked = unasked
+            .iter()
+            .map(|(from, to)| to.min(&size).saturating_sub(*from))
+            .sum();
+        File {
+            whole,
+            empty,
+            marked,
+            unasked: unasked.into(),
+            ..File::default()
+        }
     }
 
     /// Takes all that is left to ask for, as a part that nobody asks about.
     pub fn rest(&mut self, id: ObjectId) -> Part {
-        Part { id, ranges: std::mem::take(&mut self.unasked), last: true, ..Part::default() }
+        Part {
+            id,
+            ranges: std::mem::take(&mut self.unasked),
+            last: true,
+            ..Part::default()
+        }
     }
 
     /// Takes the next part of up to `most` bytes of data. Holes are passed over: nothing is asked about them.
     /// `data` and `hole` say where the next one begins from an offset on. They are hints: what is written meanwhile is looked at later.
-    pub fn ask(&mut self, id: ObjectId, most: u64, data: impl Fn(u64) -> u64, hole: impl Fn(u64) -> u64) -> Part {
-        let (mut part, block) = (Part { id, ..Part::default() }, COMPARE_BLOCK as u64);
+    pub fn ask(
+        &mut self,
+        id: ObjectId,
+        most: u64,
+        data: impl Fn(u64) -> u64,
+        hole: impl Fn(u64) -> u64,
+    ) -> Part {
+        let (mut part, block) = (
+            Part {
+                id,
+                ..Part::default()
+            },
+            COMPARE_BLOCK as u64,
+        );
         while part.bytes < most
             && part.ranges.len() < RESYNC_ROUND
             && let Some((from, to)) = self.unasked.pop_front()
@@ -145,7 +177,12 @@ impl File {
             }
             let until = to.min(first + (most - part.bytes).next_multiple_of(block));
             let hole = hole(data);
-            let until = if hole < until { until.min(hole.next_multiple_of(block)) } else { until }.max(first);
+            let until = if hole < until {
+                until.min(hole.next_multiple_of(block))
+            } else {
+                until
+            }
+            .max(first);
             if until > first {
                 part.ranges.push_back((first, until));
                 part.bytes += until - first;
@@ -183,7 +220,11 @@ impl File {
         loop {
             while let Some((from, to)) = self.part.ranges.pop_front() {
                 // Not from where was asked: the file may have been cut and have grown again.
-                let from = if self.whole && self.unsure.is_empty() { self.at } else { from };
+                let from = if self.whole && self.unsure.is_empty() {
+                    self.at
+                } else {
+                    from
+                };
                 if !self.whole && to > size {
                     self.tails.push((from.max(size), to));
                 }
@@ -196,7 +237,11 @@ impl File {
                     continue;
                 }
                 self.part.ranges.push_front(range);
-                return if self.part.there.coarse.is_empty() { Next::Send(range) } else { Next::Compare(range) };
+                return if self.part.there.coarse.is_empty() {
+                    Next::Send(range)
+                } else {
+                    Next::Compare(range)
+                };
             }
             if !self.unsure.is_empty() {
                 return Next::Refine;
@@ -208,7 +253,9 @@ impl File {
             if self.whole && self.at < size {
                 self.part.ranges.push_back((self.at, size));
             }
-            self.part.ranges.extend(self.tails.extract_if(.., |(from, _)| *from < size));
+            self.part
+                .ranges
+                .extend(self.tails.extract_if(.., |(from, _)| *from < size));
             if self.part.ranges.is_empty() {
                 return Next::Finish;
             }
@@ -225,7 +272,10 @@ impl File {
         let there = self.part.there.coarse.get(&offset);
         if there == Some(&digest::of(data)) {
             Judgement::Same
-        } else if self.state == FileState::Comparing && data.len() > COMPARE_FINE && there.is_some_and(|there| *there != digest::HOLE) {
+        } else if self.state == FileState::Comparing
+            && data.len() > COMPARE_FINE
+            && there.is_some_and(|there| *there != digest::HOLE)
+        {
             Judgement::Unsure
         } else {
             Judgement::Differs
@@ -282,9 +332,15 @@ impl File {
 
     /// Whether the secondary may have something where here is a hole.
     pub fn lacks_hole(&self, offset: u64, length: u64) -> bool {
-        let is_hole = |at: u64| self.part.there.coarse.get(&at) == Some(&digest::HOLE) || !self.is_occupied(at);
+        let is_hole = |at: u64| {
+            self.part.there.coarse.get(&at) == Some(&digest::HOLE) || !self.is_occupied(at)
+        };
         let asked = offset.is_multiple_of(COMPARE_BLOCK as u64) && length <= RESYNC_QUESTION as u64;
-        self.is_occupied(offset) && !(asked && (offset..offset + length).step_by(COMPARE_BLOCK).all(is_hole))
+        self.is_occupied(offset)
+            && !(asked
+                && (offset..offset + length)
+                    .step_by(COMPARE_BLOCK)
+                    .all(is_hole))
     }
 
     /// Where the block at `offset` differs, given the digests of its parts.

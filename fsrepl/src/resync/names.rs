@@ -31,7 +31,11 @@ impl Sync<'_> {
                 } else {
                     // Without a place it is told by itself: it may be gone, and left out it would stay different.
                     let chain = volume.chain(id).unwrap_or_default();
-                    chain.into_iter().rev().find(|above| !volume.names_known(*above, self.epoch)).unwrap_or(id)
+                    chain
+                        .into_iter()
+                        .rev()
+                        .find(|above| !volume.names_known(*above, self.epoch))
+                        .unwrap_or(id)
                 };
                 if !self.list(highest)? {
                     // And what was in it.
@@ -44,7 +48,11 @@ impl Sync<'_> {
             self.progress.steps.fetch_add(1, Relaxed);
             self.pace()?;
         }
-        if volume.stays(id) { self.gone(id) } else { Ok(()) }
+        if volume.stays(id) {
+            self.gone(id)
+        } else {
+            Ok(())
+        }
     }
 
     /// One directory, while nothing moves directories. False if it is gone.
@@ -55,13 +63,17 @@ impl Sync<'_> {
         if volume.stays(id) {
             return Ok(false);
         }
-        let Some(live) = Self::unless_gone(id, volume.objects.live(id))? else { return Ok(false) };
+        let Some(live) = Self::unless_gone(id, volume.objects.live(id))? else {
+            return Ok(false);
+        };
         self.send_names(id, &live)?;
         // Its attributes at once: what is created in it from now on inherits from them on both nodes.
         let mut stat = rustix::fs::fstat(&*live).map_err(|why| ResyncError::Local(id, why))?;
         volume.objects.overlay(id, &mut stat);
         self.meta(id, &live, &stat)?;
-        volume.objects.table.change(id, |entry| (entry.names_epoch, entry.content_epoch) = (self.epoch, self.epoch));
+        volume.objects.table.change(id, |entry| {
+            (entry.names_epoch, entry.content_epoch) = (self.epoch, self.epoch)
+        });
         Ok(true)
     }
 
@@ -69,10 +81,15 @@ impl Sync<'_> {
         let (volume, local) = (self.volume, |why| ResyncError::Local(id, why));
         let entries = read_directory(live).map_err(local)?;
         let stamp = mtime(&rustix::fs::fstat(live).map_err(local)?);
-        let mut left = entries.into_iter().filter(|entry| !(id == ObjectId::ROOT && entry.name == HIDDEN)).peekable();
+        let mut left = entries
+            .into_iter()
+            .filter(|entry| !(id == ObjectId::ROOT && entry.name == HIDDEN))
+            .peekable();
         let mut first = op::FIRST;
         loop {
-            let mut names = SyncNames { entries: Vec::new() };
+            let mut names = SyncNames {
+                entries: Vec::new(),
+            };
             let (mut bytes, mut arrived) = (0, Vec::new());
             while names.entries.len() < RESYNC_NAMES
                 && bytes < RESYNC_NAMES_BYTES
@@ -80,7 +97,8 @@ impl Sync<'_> {
             {
                 match self.name(id, live, &entry.name, &mut arrived) {
                     Ok(Some(named)) => {
-                        bytes += named.1.name.len() + named.1.target.as_ref().map_or(0, |target| target.len());
+                        bytes += named.1.name.len()
+                            + named.1.target.as_ref().map_or(0, |target| target.len());
                         names.entries.push(named);
                     }
                     Ok(None) | Err(Errno::NOENT) => {}
@@ -89,7 +107,10 @@ impl Sync<'_> {
             }
             volume.arrived(&arrived).map_err(local)?;
             let more = if left.peek().is_some() { op::MORE } else { 0 };
-            let op = Op { flags: first | more, ..Op::new(kind::SYNC_NAMES, id).mtime(stamp).body(&names) };
+            let op = Op {
+                flags: first | more,
+                ..Op::new(kind::SYNC_NAMES, id).mtime(stamp).body(&names)
+            };
             self.push(&op, false)?;
             first = 0;
             if more == 0 {
@@ -132,11 +153,25 @@ impl Sync<'_> {
         };
         // What was known when the resync began is on the list if the plan names it.
         let found = self.scope.everything || id >= self.born || arrives;
-        if Kind::of(stat.st_mode) != Kind::Directory && found && !volume.content_known(id, self.epoch) {
-            let size = if Kind::of(stat.st_mode) == Kind::File { stat.st_size as u64 } else { 0 };
+        if Kind::of(stat.st_mode) != Kind::Directory
+            && found
+            && !volume.content_known(id, self.epoch)
+        {
+            let size = if Kind::of(stat.st_mode) == Kind::File {
+                stat.st_size as u64
+            } else {
+                0
+            };
             self.list_content(id, size);
         }
-        let create = describe(parent, name, &stat, (stat.st_mode, 0), target.as_deref().map(OsStr::from_bytes), mtime(&stat));
+        let create = describe(
+            parent,
+            name,
+            &stat,
+            (stat.st_mode, 0),
+            target.as_deref().map(OsStr::from_bytes),
+            mtime(&stat),
+        );
         Ok(Some((id, create)))
     }
 }
@@ -150,7 +185,9 @@ impl Sync<'_> {
         *self.progress.doing.lock() = Doing::Made;
         loop {
             let number = self.ask(ask, Question::Made, self.stream.given())?;
-            let Said::Made(runs) = self.answer(ask, number)? else { return Err(ResyncError::nonsense()) };
+            let Said::Made(runs) = self.answer(ask, number)? else {
+                return Err(ResyncError::nonsense());
+            };
             if runs.is_empty() {
                 return Ok(news);
             }
@@ -168,7 +205,11 @@ impl Sync<'_> {
     fn made(&mut self, id: ObjectId, empty: bool) -> Result<bool, ResyncError> {
         let volume = self.volume;
         let directory = volume.objects.table.look(id, |entry| entry.kind) == Some(Kind::Directory);
-        let known = if directory { volume.names_known(id, self.epoch) } else { volume.data_known(id, self.epoch) };
+        let known = if directory {
+            volume.names_known(id, self.epoch)
+        } else {
+            volume.data_known(id, self.epoch)
+        };
         // Looked at last: what is there now was there when it was asked for.
         if self.is_gone(id) {
             self.gone(id)?;
@@ -190,7 +231,11 @@ impl Sync<'_> {
         }
         self.forget(id);
         // It may not be there at all, or not under its id: only its directory's names bring it back.
-        let parent = volume.objects.table.look(id, |entry| entry.parent).filter(|parent| !empty && *parent != id);
+        let parent = volume
+            .objects
+            .table
+            .look(id, |entry| entry.parent)
+            .filter(|parent| !empty && *parent != id);
         if let Some(parent) = parent {
             self.forget(parent);
             self.directories.push_back(parent);
@@ -208,6 +253,8 @@ impl Sync<'_> {
         // Not in the middle of an operation.
         let _held = self.volume.objects.locks.one(id);
         self.scope.doubt(id);
-        self.volume.objects.table.change(id, |entry| (entry.names_epoch, entry.content_epoch) = (0, 0));
+        self.volume.objects.table.change(id, |entry| {
+            (entry.names_epoch, entry.content_epoch) = (0, 0)
+        });
     }
 }

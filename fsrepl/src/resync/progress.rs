@@ -27,7 +27,9 @@ impl Doing {
             Doing::Learning => "learning what the secondary has changed".into(),
             Doing::Names(id) => format!("comparing the names in {}", place(id)),
             Doing::Made => "asking what the secondary had to make anew".into(),
-            Doing::Content(id) => format!("comparing the content of {} and what follows it", place(id)),
+            Doing::Content(id) => {
+                format!("comparing the content of {} and what follows it", place(id))
+            }
         }
     }
 }
@@ -61,8 +63,12 @@ impl Progress {
 
     /// Seconds that are left at the rate so far; none while the totals still grow.
     pub fn eta(&self) -> Option<f64> {
-        let share = |(total, done): (&AtomicU64, &AtomicU64)| done.load(Relaxed) as f64 / total.load(Relaxed).max(1) as f64;
-        let done = share((&self.bytes.0, &self.bytes.1)).min(share((&self.files.0, &self.files.1))).min(1.0);
+        let share = |(total, done): (&AtomicU64, &AtomicU64)| {
+            done.load(Relaxed) as f64 / total.load(Relaxed).max(1) as f64
+        };
+        let done = share((&self.bytes.0, &self.bytes.1))
+            .min(share((&self.files.0, &self.files.1)))
+            .min(1.0);
         (!self.names.load(Relaxed) && done > 0.0).then(|| self.seconds() * (1.0 - done) / done)
     }
 
@@ -71,15 +77,25 @@ impl Progress {
         let given = self.given.load(Relaxed);
         if acknowledged < given {
             let next = acknowledged + 1;
-            return format!("the secondary has not applied operation {next} of {given}: look at its disk and its log");
+            return format!(
+                "the secondary has not applied operation {next} of {given}: look at its disk and its log"
+            );
         }
         "the secondary has applied everything and does not answer a question: look at its disk and its log".into()
     }
 
     /// A figure that changes with everything the resync does.
     fn total(&self) -> u64 {
-        let figures = [&self.files.0, &self.files.1, &self.bytes.1, &self.bytes.2, &self.steps];
-        figures.iter().fold(0, |sum: u64, figure| sum.wrapping_add(figure.load(Relaxed)))
+        let figures = [
+            &self.files.0,
+            &self.files.1,
+            &self.bytes.1,
+            &self.bytes.2,
+            &self.steps,
+        ];
+        figures
+            .iter()
+            .fold(0, |sum: u64, figure| sum.wrapping_add(figure.load(Relaxed)))
     }
 }
 
@@ -109,11 +125,20 @@ pub struct Watch {
 impl Watch {
     /// A resync that begins at `now`.
     pub fn new(patience: Duration, now: Duration) -> Watch {
-        Watch { patience, seen: (0, 0), since: now }
+        Watch {
+            patience,
+            seen: (0, 0),
+            since: now,
+        }
     }
 
     /// Looks at `now`, given the highest number acknowledged. How long nothing has happened, if that is too long.
-    pub fn tick(&mut self, now: Duration, acknowledged: u64, progress: &Progress) -> Option<Duration> {
+    pub fn tick(
+        &mut self,
+        now: Duration,
+        acknowledged: u64,
+        progress: &Progress,
+    ) -> Option<Duration> {
         let seen = (acknowledged, progress.total());
         if seen != self.seen {
             (self.seen, self.since) = (seen, now);
@@ -133,7 +158,10 @@ mod tests {
         assert!(progress.cause(7).contains("does not answer"));
         progress.given.store(12, Relaxed);
         assert!(progress.cause(7).contains("operation 8 of 12"));
-        assert_eq!(Doing::Names(ObjectId(20)).words(|id| format!("/d{}", id.0)), "comparing the names in /d20");
+        assert_eq!(
+            Doing::Names(ObjectId(20)).words(|id| format!("/d{}", id.0)),
+            "comparing the names in /d20"
+        );
     }
 
     #[test]

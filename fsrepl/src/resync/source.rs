@@ -152,7 +152,11 @@ impl SendWindow {
 
     /// What has to be applied before more is sent.
     fn overdue(&mut self) -> Option<Seq> {
-        let (seq, bytes) = if self.in_window > RESYNC_WINDOW { self.window.pop_front()? } else { return None };
+        let (seq, bytes) = if self.in_window > RESYNC_WINDOW {
+            self.window.pop_front()?
+        } else {
+            return None;
+        };
         self.in_window -= bytes;
         Some(seq)
     }
@@ -163,7 +167,8 @@ impl SendWindow {
         }
         let due = Duration::from_secs_f64(self.sent as f64 / self.max_rate as f64);
         // A tenth of a second at a time: pauses shorter than that are not kept.
-        due.checked_sub(self.began.elapsed()).filter(|pause| *pause > Duration::from_millis(10))
+        due.checked_sub(self.began.elapsed())
+            .filter(|pause| *pause > Duration::from_millis(10))
     }
 }
 
@@ -196,13 +201,23 @@ impl<'a> Sync<'a> {
             failures: volume.objects.table.failures(),
             queries: 0,
             answers: FxHashMap::default(),
-            flow: SendWindow { window: VecDeque::new(), in_window: 0, sent: 0, began: Instant::now(), max_rate },
+            flow: SendWindow {
+                window: VecDeque::new(),
+                in_window: 0,
+                sent: 0,
+                began: Instant::now(),
+                max_rate,
+            },
         }
     }
 
     /// Runs until the secondary differs in nothing but what is being written; then `finish` makes the pair a mirror
     /// unless something has arrived meanwhile.
-    pub fn run(mut self, ask: &mut dyn BulkChannel, finish: impl Fn() -> bool) -> Result<(), ResyncError> {
+    pub fn run(
+        mut self,
+        ask: &mut dyn BulkChannel,
+        finish: impl Fn() -> bool,
+    ) -> Result<(), ResyncError> {
         self.progress.names.store(true, Relaxed);
         // An earlier session's: in this one nothing arrives before a directory is known.
         self.volume.arrivals.lock().clear();
@@ -259,14 +274,23 @@ impl<'a> Sync<'a> {
     /// Until now none did, in this session: each of them had its mark before it was not sent. So what the activity log
     /// holds once the scope counts is added to the plan: nothing fell between both.
     fn begin(&mut self) {
-        self.volume.ongoing.begin(Scope::new(self.epoch, &self.plan));
+        self.volume
+            .ongoing
+            .begin(Scope::new(self.epoch, &self.plan));
         if !self.plan.dirty.is_everything()
             && let Some(activity_log) = &self.volume.activity_log
         {
             self.plan.dirty = self.plan.dirty.union(&activity_log.dirty());
         }
-        let young = if self.plan.dirty.is_everything() { Vec::new() } else { self.young() };
-        self.scope = self.volume.ongoing.begin(Scope::new(self.epoch, &self.plan));
+        let young = if self.plan.dirty.is_everything() {
+            Vec::new()
+        } else {
+            self.young()
+        };
+        self.scope = self
+            .volume
+            .ongoing
+            .begin(Scope::new(self.epoch, &self.plan));
         if self.scope.everything {
             self.directories.push_back(ObjectId::ROOT);
         } else {
@@ -282,8 +306,13 @@ impl<'a> Sync<'a> {
         self.born = table.birth_floor();
         let floor = self.plan.dirty.birth_floor;
         let young = table.known_in(ObjectId(floor.0 + 1), ObjectId(u64::MAX));
-        let parents: FxHashSet<ObjectId> = young.iter().filter_map(|(id, _)| table.look(*id, |entry| entry.parent)).collect();
-        let keys = parents.into_iter().map(|dir| MarkKey::object(Aspect::Entries, dir));
+        let parents: FxHashSet<ObjectId> = young
+            .iter()
+            .filter_map(|(id, _)| table.look(*id, |entry| entry.parent))
+            .collect();
+        let keys = parents
+            .into_iter()
+            .map(|dir| MarkKey::object(Aspect::Entries, dir));
         let unmarked: Vec<MarkKey> = keys.filter(|key| !self.plan.dirty.covers(*key)).collect();
         self.plan.dirty = self.plan.dirty.union(&DirtySet::new(unmarked, floor));
         young
@@ -302,13 +331,31 @@ impl<'a> Sync<'a> {
                 Aspect::Attrs => true,
             };
             if matches!(key.level(), Level::Extent | Level::Object) {
-                found.extend(table.look(first, |entry| entry.kind).filter(|kind| wanted(*kind)).map(|_| (first, names)));
+                found.extend(
+                    table
+                        .look(first, |entry| entry.kind)
+                        .filter(|kind| wanted(*kind))
+                        .map(|_| (first, names)),
+                );
             } else {
-                found.extend(table.known_in(first, last).into_iter().filter(|(_, kind)| wanted(*kind)).map(|(id, _)| (id, names)));
+                found.extend(
+                    table
+                        .known_in(first, last)
+                        .into_iter()
+                        .filter(|(_, kind)| wanted(*kind))
+                        .map(|(id, _)| (id, names)),
+                );
             }
         }
-        found.extend(young.into_iter().map(|(id, kind)| (id, kind == Kind::Directory)));
-        let mut found: Vec<_> = found.into_iter().filter(|(id, _)| !self.volume.objects.table.is_local(*id)).collect();
+        found.extend(
+            young
+                .into_iter()
+                .map(|(id, kind)| (id, kind == Kind::Directory)),
+        );
+        let mut found: Vec<_> = found
+            .into_iter()
+            .filter(|(id, _)| !self.volume.objects.table.is_local(*id))
+            .collect();
         found.sort_unstable();
         for (id, names) in found {
             if names {
@@ -323,10 +370,20 @@ impl<'a> Sync<'a> {
     pub(super) fn add_content(&mut self, id: ObjectId) {
         // What the secondary says of it must come after all that has travelled.
         self.named = self.stream.given();
-        let size = self.volume.objects.any_fd(id).and_then(rustix::fs::fstat).map_or(0, |stat| stat.st_size as u64);
+        let size = self
+            .volume
+            .objects
+            .any_fd(id)
+            .and_then(rustix::fs::fstat)
+            .map_or(0, |stat| stat.st_size as u64);
         let size = match self.volume.objects.table.look(id, |entry| entry.kind) {
             Some(Kind::File) if self.scope.unknown(id) => size,
-            Some(Kind::File) => self.scope.extents(id).iter().map(|at| size.saturating_sub(*at).min(crate::limits::JOURNAL_EXTENT)).sum(),
+            Some(Kind::File) => self
+                .scope
+                .extents(id)
+                .iter()
+                .map(|at| size.saturating_sub(*at).min(crate::limits::JOURNAL_EXTENT))
+                .sum(),
             _ => 0,
         };
         self.list_content(id, size);
@@ -342,7 +399,9 @@ impl<'a> Sync<'a> {
     pub(super) fn take_arrivals(&mut self) {
         let arrived = std::mem::take(&mut *self.volume.arrivals.lock());
         for id in arrived {
-            if self.volume.objects.table.look(id, |entry| entry.kind) == Some(Kind::Directory) && !self.volume.names_known(id, self.epoch) {
+            if self.volume.objects.table.look(id, |entry| entry.kind) == Some(Kind::Directory)
+                && !self.volume.names_known(id, self.epoch)
+            {
                 self.directories.push_back(id);
             } else if !self.volume.content_known(id, self.epoch) {
                 self.add_content(id);
@@ -394,18 +453,30 @@ impl<'a> Sync<'a> {
     }
 
     /// Asks the secondary; the answer comes with [`Sync::answer`].
-    pub(super) fn ask(&mut self, ask: &mut dyn BulkChannel, question: Question, after: Seq) -> Result<u64, ResyncError> {
+    pub(super) fn ask(
+        &mut self,
+        ask: &mut dyn BulkChannel,
+        question: Question,
+        after: Seq,
+    ) -> Result<u64, ResyncError> {
         if !self.stream.push_out() {
             return Err(ResyncError::Connection);
         }
         self.queries += 1;
-        let query = Query { number: self.queries, question };
+        let query = Query {
+            number: self.queries,
+            question,
+        };
         ask.send(&query, after).map_err(ResyncError::Bulk)?;
         Ok(self.queries)
     }
 
     /// The answer to question `number`.
-    pub(super) fn answer(&mut self, ask: &mut dyn BulkChannel, number: u64) -> Result<Said, ResyncError> {
+    pub(super) fn answer(
+        &mut self,
+        ask: &mut dyn BulkChannel,
+        number: u64,
+    ) -> Result<Said, ResyncError> {
         loop {
             if let Some(said) = self.answers.remove(&number) {
                 return Ok(said);
@@ -422,7 +493,9 @@ impl<'a> Sync<'a> {
     /// Nobody knows what the secondary has: the next resync compares everything.
     pub(super) fn give_up(&self, id: ObjectId) -> ResyncError {
         if let Some(activity_log) = &self.volume.activity_log
-            && let Err(why) = activity_log.begin().mark_keys(Aspect::ALL.into_iter().map(MarkKey::all))
+            && let Err(why) = activity_log
+                .begin()
+                .mark_keys(Aspect::ALL.into_iter().map(MarkKey::all))
         {
             tracing::error!(%why, "change tracking cannot be written");
         }

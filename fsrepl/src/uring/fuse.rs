@@ -60,9 +60,16 @@ pub struct QueueEntry {
 impl QueueEntry {
     /// For the requests of processor `queue` on the connection `device`; an error where io_uring is forbidden.
     pub fn new(device: BorrowedFd<'_>, queue: u16) -> io::Result<QueueEntry> {
-        let ring = IoUring::builder().setup_single_issuer().setup_defer_taskrun().build(RING_ENTRIES)?;
+        let ring = IoUring::builder()
+            .setup_single_issuer()
+            .setup_defer_taskrun()
+            .build(RING_ENTRIES)?;
         ring.submitter().register_files(&[device.as_raw_fd()])?;
-        Ok(QueueEntry { ring, buffer: vec![0; HEADERS + FUSE_MAX_WRITE], queue })
+        Ok(QueueEntry {
+            ring,
+            buffer: vec![0; HEADERS + FUSE_MAX_WRITE],
+            queue,
+        })
     }
 
     /// Answers one request after the other, with the length of what `serve` has put into the payload; gives why that has ended.
@@ -75,8 +82,14 @@ impl QueueEntry {
             let (headers, payload) = self.buffer.split_at_mut(HEADERS);
             let header = Fields(headers);
             let length = (header.u32(PAYLOAD_SIZE) as usize).min(payload.len());
-            let answer = serve(RingRequest { header, arguments: Fields(&headers[ARGUMENTS..]), payload, length });
-            let (length, error) = answer.map_or_else(|why| (0, -why.raw_os_error()), |length| (length, 0));
+            let answer = serve(RingRequest {
+                header,
+                arguments: Fields(&headers[ARGUMENTS..]),
+                payload,
+                length,
+            });
+            let (length, error) =
+                answer.map_or_else(|why| (0, -why.raw_os_error()), |length| (length, 0));
             // The request's number stays where it is: both headers have it in the same place.
             headers[..4].copy_from_slice(&((ANSWER_HEADER + length) as u32).to_ne_bytes());
             headers[4..8].copy_from_slice(&error.to_ne_bytes());
@@ -92,11 +105,22 @@ impl QueueEntry {
         words[8..16].copy_from_slice(&self.buffer[COMMIT_ID..][..8]);
         words[16..18].copy_from_slice(&self.queue.to_ne_bytes());
         let (headers, payload) = self.buffer.split_at_mut(HEADERS);
-        let parts = [headers, payload].map(|part| libc::iovec { iov_base: part.as_mut_ptr().cast(), iov_len: part.len() });
-        let mut sqe = opcode::UringCmd80::new(types::Fixed(0), command).cmd(words).addr(Some(parts.as_ptr() as u64)).build();
+        let parts = [headers, payload].map(|part| libc::iovec {
+            iov_base: part.as_mut_ptr().cast(),
+            iov_len: part.len(),
+        });
+        let mut sqe = opcode::UringCmd80::new(types::Fixed(0), command)
+            .cmd(words)
+            .addr(Some(parts.as_ptr() as u64))
+            .build();
         // SAFETY: `Entry128` is `repr(C)` and begins with the kernel's `io_uring_sqe`, which has an aligned u32 at this offset; the
         // library has no setter for it.
-        unsafe { (&raw mut sqe).byte_add(SQE_LEN).cast::<u32>().write(parts.len() as u32) };
+        unsafe {
+            (&raw mut sqe)
+                .byte_add(SQE_LEN)
+                .cast::<u32>()
+                .write(parts.len() as u32)
+        };
         // SAFETY: `parts` is read while the command is submitted, below. The buffer never moves, and is borrowed until the command has
         // completed; where that cannot be waited for, it is never freed.
         unsafe { self.ring.submission().push(&sqe) }.expect("nothing else is queued");

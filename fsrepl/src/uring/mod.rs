@@ -48,12 +48,18 @@ pub trait Link: Send + Sync {
     /// Whether the peer has sent something that nobody has read, and may send more. The end of the connection is no word of
     /// the peer, whatever it left behind.
     fn is_unread(&self) -> bool {
-        poll(self.stream(), PollFlags::IN | PollFlags::RDHUP, Duration::ZERO).is_ok_and(|ready| ready == PollFlags::IN)
+        poll(
+            self.stream(),
+            PollFlags::IN | PollFlags::RDHUP,
+            Duration::ZERO,
+        )
+        .is_ok_and(|ready| ready == PollFlags::IN)
     }
 
     /// Whether a few bytes can be sent without waiting for the peer.
     fn has_room(&self) -> bool {
-        poll(self.stream(), PollFlags::OUT, Duration::ZERO).is_ok_and(|ready| ready == PollFlags::OUT)
+        poll(self.stream(), PollFlags::OUT, Duration::ZERO)
+            .is_ok_and(|ready| ready == PollFlags::OUT)
     }
 
     /// What becomes of the bytes that were sent. None where the kernel does not say.
@@ -134,7 +140,10 @@ fn shut(stream: &TcpStream) {
 
 /// What of `wanted` (or an error) is the case within `patience`.
 fn poll(stream: &TcpStream, wanted: PollFlags, patience: Duration) -> io::Result<PollFlags> {
-    let patience = Timespec { tv_sec: patience.as_secs() as i64, tv_nsec: i64::from(patience.subsec_nanos()) };
+    let patience = Timespec {
+        tv_sec: patience.as_secs() as i64,
+        tv_nsec: i64::from(patience.subsec_nanos()),
+    };
     let mut asked = [PollFd::new(stream, wanted)];
     match rustix::event::poll(&mut asked, Some(&patience)) {
         Ok(_) => Ok(asked[0].revents()),

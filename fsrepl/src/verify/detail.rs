@@ -32,11 +32,16 @@ pub fn detail(objects: &Objects, id: ObjectId, exclude: &Exclude) -> Sys<(Detail
     let kind = Kind::of(stat.st_mode);
     let mut xattrs = Vec::new();
     for name in xattr_names(live.as_fd())? {
-        xattrs.push((Bytes::from(name.to_bytes().to_vec()), value_of(live.as_fd(), &name)?));
+        xattrs.push((
+            Bytes::from(name.to_bytes().to_vec()),
+            value_of(live.as_fd(), &name)?,
+        ));
     }
     xattrs.sort_unstable();
     let target = match kind {
-        Kind::Symlink => Some(Bytes::from(rustix::fs::readlinkat(&*live, c"", Vec::new())?.into_bytes())),
+        Kind::Symlink => Some(Bytes::from(
+            rustix::fs::readlinkat(&*live, c"", Vec::new())?.into_bytes(),
+        )),
         _ => None,
     };
     let (names, count) = match kind {
@@ -52,10 +57,18 @@ pub fn detail(objects: &Objects, id: ObjectId, exclude: &Exclude) -> Sys<(Detail
         gid: stat.st_gid,
         size: (kind == Kind::File).then_some(stat.st_size as u64),
         mtime: mtime(&stat),
-        rdev: if kind == Kind::Special { stat.st_rdev } else { 0 },
+        rdev: if kind == Kind::Special {
+            stat.st_rdev
+        } else {
+            0
+        },
         target,
         xattrs,
-        flags: if matches!(kind, Kind::File | Kind::Directory) { flags::get(&live) } else { None },
+        flags: if matches!(kind, Kind::File | Kind::Directory) {
+            flags::get(&live)
+        } else {
+            None
+        },
         names,
     };
     Ok((detail, count))
@@ -75,10 +88,16 @@ fn value_of(fd: BorrowedFd<'_>, name: &CStr) -> Sys<[u8; 16]> {
 }
 
 /// The names in a directory with what they are, sorted. An object that is in no table has the id 0.
-pub fn sorted(objects: &Objects, dir: &Arc<OpenObject>, exclude: &Exclude) -> Sys<Vec<(Bytes, ObjectId)>> {
+pub fn sorted(
+    objects: &Objects,
+    dir: &Arc<OpenObject>,
+    exclude: &Exclude,
+) -> Sys<Vec<(Bytes, ObjectId)>> {
     let mut names = Vec::new();
     for entry in read_directory(dir)? {
-        if dir.id == ObjectId::ROOT && entry.name == HIDDEN || exclude.matches(dir.as_fd(), &entry.name) {
+        if dir.id == ObjectId::ROOT && entry.name == HIDDEN
+            || exclude.matches(dir.as_fd(), &entry.name)
+        {
             continue;
         }
         let path = CString::new(entry.name.as_bytes()).map_err(|_| Errno::INVAL)?;
@@ -93,15 +112,23 @@ pub fn sorted(objects: &Objects, dir: &Arc<OpenObject>, exclude: &Exclude) -> Sy
 fn owner(objects: &Objects, dir: BorrowedFd<'_>, name: &CStr, inode: u64) -> ObjectId {
     let is_it = |id: &ObjectId| {
         let handle = sys::name_to_handle(dir, name);
-        handle.is_ok_and(|handle| objects.table.look(*id, |entry| entry.handle == handle) == Some(true))
+        handle.is_ok_and(|handle| {
+            objects.table.look(*id, |entry| entry.handle == handle) == Some(true)
+        })
     };
-    objects.table.by_inode(inode).filter(is_it).unwrap_or(ObjectId(0))
+    objects
+        .table
+        .by_inode(inode)
+        .filter(is_it)
+        .unwrap_or(ObjectId(0))
 }
 
 fn digest_of(entries: &[(Bytes, ObjectId)]) -> [u8; 16] {
     let mut hash = blake3::Hasher::new();
     for (name, id) in entries {
-        hash.update(&(name.len() as u64).to_le_bytes()).update(name).update(&id.0.to_le_bytes());
+        hash.update(&(name.len() as u64).to_le_bytes())
+            .update(name)
+            .update(&id.0.to_le_bytes());
     }
     let mut short = [0; 16];
     short.copy_from_slice(&hash.finalize().as_bytes()[..16]);
@@ -134,9 +161,14 @@ fn size_of(detail: &Detail) -> usize {
 /// The secondary's answer to `Entries`.
 pub fn entries(objects: &Objects, dir: ObjectId, after: &[u8]) -> Option<Entries> {
     credentials::as_root();
-    let live = objects.for_reading(dir).ok().filter(|live| live.kind == Kind::Directory)?;
+    let live = objects
+        .for_reading(dir)
+        .ok()
+        .filter(|live| live.kind == Kind::Directory)?;
     let all = sorted(objects, &live, &Exclude::default()).ok()?;
-    let rest = all.into_iter().skip_while(|(name, _)| !after.is_empty() && name[..] <= *after);
+    let rest = all
+        .into_iter()
+        .skip_while(|(name, _)| !after.is_empty() && name[..] <= *after);
     let mut part = Entries::default();
     let mut bytes = 0;
     for (name, id) in rest {
@@ -153,7 +185,10 @@ pub fn entries(objects: &Objects, dir: ObjectId, after: &[u8]) -> Option<Entries
 /// The secondary's answer to `Data`.
 pub fn data(objects: &Objects, id: ObjectId, from: u64) -> Option<u64> {
     credentials::as_root();
-    let live = objects.for_reading(id).ok().filter(|live| live.kind == Kind::File)?;
+    let live = objects
+        .for_reading(id)
+        .ok()
+        .filter(|live| live.kind == Kind::File)?;
     sys::next_data(&*live, from).ok().flatten()
 }
 
@@ -165,7 +200,10 @@ pub fn differing(here: &Detail, there: &Detail) -> Vec<String> {
             what.push(word.to_owned());
         }
     };
-    note(here.mode & libc::S_IFMT != there.mode & libc::S_IFMT, "type");
+    note(
+        here.mode & libc::S_IFMT != there.mode & libc::S_IFMT,
+        "type",
+    );
     note(here.mode & 0o7777 != there.mode & 0o7777, "mode");
     note((here.uid, here.gid) != (there.uid, there.gid), "owner");
     note(here.size != there.size, "size");
@@ -173,13 +211,22 @@ pub fn differing(here: &Detail, there: &Detail) -> Vec<String> {
     note(here.rdev != there.rdev, "device");
     note(here.target != there.target, "target");
     // A file system without inode flags is no difference.
-    note(here.flags.is_some() && there.flags.is_some() && here.flags != there.flags, "flags");
+    note(
+        here.flags.is_some() && there.flags.is_some() && here.flags != there.flags,
+        "flags",
+    );
     let both = here.xattrs.iter().chain(&there.xattrs);
     let mut names: Vec<_> = both.map(|(name, _)| name).collect();
     names.sort_unstable();
     names.dedup();
     for name in names {
-        let value = |detail: &Detail| detail.xattrs.iter().find(|(other, _)| other == name).map(|(_, value)| *value);
+        let value = |detail: &Detail| {
+            detail
+                .xattrs
+                .iter()
+                .find(|(other, _)| other == name)
+                .map(|(_, value)| *value)
+        };
         if value(here) != value(there) {
             what.push(format!("xattr {}", String::from_utf8_lossy(name)));
         }

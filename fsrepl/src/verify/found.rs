@@ -3,7 +3,9 @@
 use crate::activity_log::{Aspect, MarkKey};
 use crate::apply::{Volume, read_directory};
 use crate::id::ObjectId;
-use crate::limits::{JOURNAL_EXTENT, VERIFY_LISTED, VERIFY_LISTED_BYTES, VERIFY_MARKS, VERIFY_RANGES};
+use crate::limits::{
+    JOURNAL_EXTENT, VERIFY_LISTED, VERIFY_LISTED_BYTES, VERIFY_MARKS, VERIFY_RANGES,
+};
 use crate::objects::{Kind, credentials};
 use rustix::fd::{AsFd, AsRawFd};
 use serde::{Deserialize, Serialize};
@@ -42,7 +44,12 @@ pub struct Difference {
 impl Difference {
     /// Of a name.
     pub fn new(path: &str, kind: How) -> Difference {
-        Difference { path: path.to_owned(), kind, what: Vec::new(), ranges: Vec::new() }
+        Difference {
+            path: path.to_owned(),
+            kind,
+            what: Vec::new(),
+            ranges: Vec::new(),
+        }
     }
 }
 
@@ -61,15 +68,21 @@ pub struct Differences {
 impl Differences {
     /// Enters a difference of object `id` (for names: of the directory). Adjacent ranges become one.
     pub fn enter(&mut self, id: ObjectId, mut difference: Difference) {
-        let goes_on = |last: &&mut Difference| last.kind == How::Content && last.path == difference.path;
+        let goes_on =
+            |last: &&mut Difference| last.kind == How::Content && last.path == difference.path;
         if difference.kind == How::Content
             && let Some(last) = self.listed.last_mut().filter(goes_on)
         {
-            difference.ranges.iter().for_each(|range| join(&mut last.ranges, *range));
+            difference
+                .ranges
+                .iter()
+                .for_each(|range| join(&mut last.ranges, *range));
             return self.mark_content(id, &difference.ranges);
         }
         match difference.kind {
-            How::Missing | How::Extra | How::Replaced => self.mark(MarkKey::object(Aspect::Entries, id)),
+            How::Missing | How::Extra | How::Replaced => {
+                self.mark(MarkKey::object(Aspect::Entries, id))
+            }
             How::Attributes => self.mark(MarkKey::object(Aspect::Attrs, id)),
             How::Content => self.mark_content(id, &difference.ranges.clone()),
         }
@@ -79,9 +92,12 @@ impl Differences {
             self.objects.pop_last();
         }
         let ranges = std::mem::take(&mut difference.ranges);
-        ranges.into_iter().for_each(|range| join(&mut difference.ranges, range));
+        ranges
+            .into_iter()
+            .for_each(|range| join(&mut difference.ranges, range));
         let words: usize = difference.what.iter().map(|word| word.len() + 4).sum();
-        let bytes = difference.path.len() + words + 24 * VERIFY_RANGES.min(difference.ranges.len()) + 64;
+        let bytes =
+            difference.path.len() + words + 24 * VERIFY_RANGES.min(difference.ranges.len()) + 64;
         if self.listed.len() < VERIFY_LISTED && self.bytes + bytes <= VERIFY_LISTED_BYTES {
             self.bytes += bytes;
             self.listed.push(difference);
@@ -98,7 +114,8 @@ impl Differences {
     fn mark_content(&mut self, id: ObjectId, ranges: &[(u64, u64)]) {
         for (from, length) in ranges {
             let last = (from + length.saturating_sub(1)) / JOURNAL_EXTENT;
-            (from / JOURNAL_EXTENT..=last).for_each(|extent| self.mark(MarkKey::extent(id, extent)));
+            (from / JOURNAL_EXTENT..=last)
+                .for_each(|extent| self.mark(MarkKey::extent(id, extent)));
         }
     }
 
@@ -139,12 +156,21 @@ fn join(ranges: &mut Vec<(u64, u64)>, (from, length): (u64, u64)) {
 pub fn of(volume: &Volume, id: ObjectId) -> String {
     credentials::as_root();
     let objects = &volume.objects;
-    let found = objects.table.look(id, |entry| (entry.kind, entry.parent, entry.inode));
+    let found = objects
+        .table
+        .look(id, |entry| (entry.kind, entry.parent, entry.inode));
     let path = found.and_then(|(kind, parent, inode)| match kind {
         Kind::Directory => directory(volume, id),
         _ => {
-            let dir = objects.for_reading(parent).ok().filter(|dir| dir.kind == Kind::Directory)?;
-            let name = read_directory(&dir).ok()?.into_iter().find(|entry| entry.inode == inode)?.name;
+            let dir = objects
+                .for_reading(parent)
+                .ok()
+                .filter(|dir| dir.kind == Kind::Directory)?;
+            let name = read_directory(&dir)
+                .ok()?
+                .into_iter()
+                .find(|entry| entry.inode == inode)?
+                .name;
             Some(below(&directory(volume, parent)?, &name.to_string_lossy()))
         }
     });
@@ -158,7 +184,11 @@ pub fn name_in(volume: &Volume, dir: ObjectId, name: &[u8]) -> String {
 }
 
 fn below(dir: &str, name: &str) -> String {
-    if dir == "/" { format!("/{name}") } else { format!("{dir}/{name}") }
+    if dir == "/" {
+        format!("/{name}")
+    } else {
+        format!("{dir}/{name}")
+    }
 }
 
 /// As the kernel sees it on the private mount, whose root is the replicated directory.
@@ -168,9 +198,15 @@ fn directory(volume: &Volume, id: ObjectId) -> Option<String> {
     }
     let live = volume.objects.for_reading(id).ok()?;
     let link = |fd: i32| std::fs::read_link(format!("/proc/self/fd/{fd}")).ok();
-    let (path, root) = (link(live.as_fd().as_raw_fd())?, link(volume.objects.root().as_raw_fd())?);
+    let (path, root) = (
+        link(live.as_fd().as_raw_fd())?,
+        link(volume.objects.root().as_raw_fd())?,
+    );
     let within = path.strip_prefix(&root).unwrap_or(&path);
-    Some(format!("/{}", within.to_string_lossy().trim_start_matches('/')))
+    Some(format!(
+        "/{}",
+        within.to_string_lossy().trim_start_matches('/')
+    ))
 }
 
 #[cfg(test)]
@@ -178,25 +214,54 @@ mod tests {
     use super::*;
 
     fn content(path: &str, ranges: &[(u64, u64)]) -> Difference {
-        Difference { path: path.into(), kind: How::Content, what: Vec::new(), ranges: ranges.to_vec() }
+        Difference {
+            path: path.into(),
+            kind: How::Content,
+            what: Vec::new(),
+            ranges: ranges.to_vec(),
+        }
     }
 
     #[test]
     fn ranges_join_and_each_extent_is_marked_once() {
         let mut found = Differences::default();
         found.enter(ObjectId(20), content("/a", &[(0, 4096), (4096, 4096)]));
-        found.enter(ObjectId(20), content("/a", &[(8192, 4096), (9 << 20, 4096)]));
-        found.enter(ObjectId(21), Difference { kind: How::Extra, ..content("/x", &[]) });
+        found.enter(
+            ObjectId(20),
+            content("/a", &[(8192, 4096), (9 << 20, 4096)]),
+        );
+        found.enter(
+            ObjectId(21),
+            Difference {
+                kind: How::Extra,
+                ..content("/x", &[])
+            },
+        );
         assert_eq!(found.count, 2);
         assert_eq!(found.listed[0].ranges, [(0, 12288), (9 << 20, 4096)]);
-        let marks = [MarkKey::extent(ObjectId(20), 0), MarkKey::extent(ObjectId(20), 2), MarkKey::object(Aspect::Entries, ObjectId(21))];
-        assert_eq!(found.marks().into_iter().collect::<BTreeSet<_>>(), BTreeSet::from(marks));
+        let marks = [
+            MarkKey::extent(ObjectId(20), 0),
+            MarkKey::extent(ObjectId(20), 2),
+            MarkKey::object(Aspect::Entries, ObjectId(21)),
+        ];
+        assert_eq!(
+            found.marks().into_iter().collect::<BTreeSet<_>>(),
+            BTreeSet::from(marks)
+        );
     }
 
     #[test]
     fn more_than_can_be_marked_is_everything() {
         let mut found = Differences::default();
-        (0..VERIFY_MARKS as u64 + 5).for_each(|id| found.enter(ObjectId(100 + id), Difference { kind: How::Extra, ..content("/x", &[]) }));
+        (0..VERIFY_MARKS as u64 + 5).for_each(|id| {
+            found.enter(
+                ObjectId(100 + id),
+                Difference {
+                    kind: How::Extra,
+                    ..content("/x", &[])
+                },
+            )
+        });
         assert_eq!(found.count, VERIFY_MARKS as u64 + 5);
         assert_eq!(found.listed.len(), VERIFY_LISTED);
         assert_eq!(found.marks(), Aspect::ALL.map(MarkKey::all));

@@ -62,7 +62,13 @@ pub struct VerifyProgress {
 impl Default for VerifyProgress {
     fn default() -> VerifyProgress {
         let zero = AtomicU64::default;
-        VerifyProgress { objects: (zero(), zero()), bytes: zero(), differences: zero(), rechecked: zero(), began: Instant::now() }
+        VerifyProgress {
+            objects: (zero(), zero()),
+            bytes: zero(),
+            differences: zero(),
+            rechecked: zero(),
+            began: Instant::now(),
+        }
     }
 }
 
@@ -146,7 +152,20 @@ impl<'a> Verify<'a> {
         let first = ASKED.load(Relaxed);
         let (absent, named) = (IdSet::default(), IdSet::default());
         let (found, answers) = (Differences::default(), BTreeMap::new());
-        Verify { volume, stream, ask, manner, progress, stop, found, absent, named, first, last: first, answers }
+        Verify {
+            volume,
+            stream,
+            ask,
+            manner,
+            progress,
+            stop,
+            found,
+            absent,
+            named,
+            first,
+            last: first,
+            answers,
+        }
     }
 
     /// Compares everything.
@@ -175,7 +194,12 @@ impl<'a> Verify<'a> {
     /// Compares only these objects.
     pub fn only(mut self, ids: &[ObjectId]) -> Result<Differences, VerifyError> {
         self.progress.objects.0.store(ids.len() as u64, Relaxed);
-        let kind = |id: &ObjectId| Some((*id, self.volume.objects.table.look(*id, |entry| entry.kind)?));
+        let kind = |id: &ObjectId| {
+            Some((
+                *id,
+                self.volume.objects.table.look(*id, |entry| entry.kind)?,
+            ))
+        };
         let known: Vec<_> = ids.iter().filter_map(kind).collect();
         let mut ahead = None;
         for part in known.chunks(RESYNC_ROUND) {
@@ -187,7 +211,11 @@ impl<'a> Verify<'a> {
     }
 
     /// Asks about `part` before it looks at the one before: both nodes are never without work.
-    fn step(&mut self, ahead: &mut Option<PendingDetails>, part: &[(ObjectId, Kind)]) -> Result<(), VerifyError> {
+    fn step(
+        &mut self,
+        ahead: &mut Option<PendingDetails>,
+        part: &[(ObjectId, Kind)],
+    ) -> Result<(), VerifyError> {
         let asked = self.begin(part)?;
         let before = ahead.replace(asked);
         self.finish(before)
@@ -197,16 +225,40 @@ impl<'a> Verify<'a> {
         crate::objects::credentials::as_root();
         self.go_on()?;
         let objects = &self.volume.objects;
-        let mirrored: Vec<_> = part.iter().filter(|(id, _)| !objects.table.is_local(*id) && !objects.is_orphan(*id)).copied().collect();
+        let mirrored: Vec<_> = part
+            .iter()
+            .filter(|(id, _)| !objects.table.is_local(*id) && !objects.is_orphan(*id))
+            .copied()
+            .collect();
         let left: Vec<ObjectId> = mirrored.iter().map(|(id, _)| *id).collect();
-        let number = if left.is_empty() { None } else { Some(self.ask(Question::Details(left.clone()))?) };
-        let files = mirrored.iter().filter(|(_, kind)| *kind == Kind::File).map(|(id, _)| *id);
+        let number = if left.is_empty() {
+            None
+        } else {
+            Some(self.ask(Question::Details(left.clone()))?)
+        };
+        let files = mirrored
+            .iter()
+            .filter(|(_, kind)| *kind == Kind::File)
+            .map(|(id, _)| *id);
         let content = self.begin_content(files.collect())?;
-        Ok(PendingDetails { count: part.len() as u64, left, number, content })
+        Ok(PendingDetails {
+            count: part.len() as u64,
+            left,
+            number,
+            content,
+        })
     }
 
     fn finish(&mut self, part: Option<PendingDetails>) -> Result<(), VerifyError> {
-        let Some(PendingDetails { count, mut left, mut number, content }) = part else { return Ok(()) };
+        let Some(PendingDetails {
+            count,
+            mut left,
+            mut number,
+            content,
+        }) = part
+        else {
+            return Ok(());
+        };
         while !left.is_empty() {
             self.go_on()?;
             let asked = match number.take() {
@@ -214,7 +266,9 @@ impl<'a> Verify<'a> {
                 None => self.ask(Question::Details(left.clone()))?,
             };
             let here: Vec<_> = left.iter().map(|id| self.here(*id)).collect();
-            let Said::Details(there) = self.answer(asked)? else { return Err(nonsense()) };
+            let Said::Details(there) = self.answer(asked)? else {
+                return Err(nonsense());
+            };
             if there.is_empty() || there.len() > left.len() {
                 return Err(nonsense());
             }
@@ -256,9 +310,13 @@ impl<'a> Verify<'a> {
         if volume.objects.is_orphan(id) || volume.objects.table.is_local(id) {
             return Ok(());
         }
-        let Some(here) = self.here(id)? else { return Ok(()) };
+        let Some(here) = self.here(id)? else {
+            return Ok(());
+        };
         let number = self.ask(Question::Details(vec![id]))?;
-        let Said::Details(there) = self.answer(number)? else { return Err(nonsense()) };
+        let Said::Details(there) = self.answer(number)? else {
+            return Err(nonsense());
+        };
         let there = there.into_iter().next().ok_or_else(nonsense)?;
         if self.is_excluded(id) {
             return Ok(());
@@ -274,7 +332,15 @@ impl<'a> Verify<'a> {
         let what = detail::differing(&here, &there);
         if !what.is_empty() {
             let path = found::of(volume, id);
-            self.enter(id, Difference { path, kind: How::Attributes, what, ranges: Vec::new() });
+            self.enter(
+                id,
+                Difference {
+                    path,
+                    kind: How::Attributes,
+                    what,
+                    ranges: Vec::new(),
+                },
+            );
         }
         Ok(())
     }
@@ -287,7 +353,10 @@ impl<'a> Verify<'a> {
     /// A missing object is told by its names; one whose names are all there is not in the secondary's table.
     fn report_absent(&mut self) {
         for id in std::mem::take(&mut self.absent).sorted() {
-            if self.named.contains(id) || self.volume.objects.is_orphan(id) || self.volume.objects.stat(id).is_err() {
+            if self.named.contains(id)
+                || self.volume.objects.is_orphan(id)
+                || self.volume.objects.stat(id).is_err()
+            {
                 continue;
             }
             self.found.suspect(id);
@@ -307,8 +376,13 @@ impl<'a> Verify<'a> {
             return Err(VerifyError::Gone("the connection ended".into()));
         }
         self.last = ASKED.fetch_add(1, Relaxed);
-        let query = Query { number: self.last, question };
-        self.ask.send(&query, self.stream.given()).map_err(VerifyError::Gone)?;
+        let query = Query {
+            number: self.last,
+            question,
+        };
+        self.ask
+            .send(&query, self.stream.given())
+            .map_err(VerifyError::Gone)?;
         Ok(self.last)
     }
 
@@ -329,7 +403,11 @@ impl<'a> Verify<'a> {
     }
 
     fn go_on(&self) -> Result<(), VerifyError> {
-        if self.stop.load(Relaxed) { Err(VerifyError::Stopped) } else { Ok(()) }
+        if self.stop.load(Relaxed) {
+            Err(VerifyError::Stopped)
+        } else {
+            Ok(())
+        }
     }
 
     /// So many bytes were read: waits until that is no more than was allowed. Not while holding a lock.
@@ -341,7 +419,10 @@ impl<'a> Verify<'a> {
                 return Ok(());
             }
             let due = Duration::from_secs_f64(read as f64 / self.manner.max_rate as f64);
-            let Some(ahead) = due.checked_sub(self.progress.began.elapsed()).filter(|ahead| *ahead > Duration::from_millis(10)) else {
+            let Some(ahead) = due
+                .checked_sub(self.progress.began.elapsed())
+                .filter(|ahead| *ahead > Duration::from_millis(10))
+            else {
                 return Ok(());
             };
             std::thread::sleep(ahead.min(Duration::from_millis(100)));
@@ -359,8 +440,13 @@ impl Verify<'_> {
     /// Reports what names differ in a directory. The caller holds its lock.
     fn names(&mut self, dir: ObjectId) -> Result<(), VerifyError> {
         let volume = self.volume;
-        let Some(live) = self.unless_gone(dir, volume.objects.for_reading(dir))? else { return Ok(()) };
-        let Some(here) = self.unless_gone(dir, sorted(&volume.objects, &live, &volume.exclude))? else { return Ok(()) };
+        let Some(live) = self.unless_gone(dir, volume.objects.for_reading(dir))? else {
+            return Ok(());
+        };
+        let Some(here) = self.unless_gone(dir, sorted(&volume.objects, &live, &volume.exclude))?
+        else {
+            return Ok(());
+        };
         let there = self.names_there(dir)?;
         let (mut ours, mut theirs) = (here.iter().peekable(), there.iter().peekable());
         loop {
@@ -372,19 +458,28 @@ impl Verify<'_> {
             };
             match order {
                 Ordering::Less => {
-                    let Some((name, id)) = ours.next() else { continue };
+                    let Some((name, id)) = ours.next() else {
+                        continue;
+                    };
                     self.found.suspect(*id);
                     self.named.insert(*id);
                     self.name(dir, name, How::Missing);
                 }
                 Ordering::Greater => {
-                    let Some((name, _)) = theirs.next() else { continue };
-                    if !volume.exclude.matches(live.as_fd(), OsStr::from_bytes(name)) {
+                    let Some((name, _)) = theirs.next() else {
+                        continue;
+                    };
+                    if !volume
+                        .exclude
+                        .matches(live.as_fd(), OsStr::from_bytes(name))
+                    {
                         self.name(dir, name, How::Extra);
                     }
                 }
                 Ordering::Equal => {
-                    let (Some((name, our)), Some((_, their))) = (ours.next(), theirs.next()) else { continue };
+                    let (Some((name, our)), Some((_, their))) = (ours.next(), theirs.next()) else {
+                        continue;
+                    };
                     // What this node itself does not know by an id cannot be told from something else.
                     if our != their && our.0 != 0 {
                         self.found.suspect(*our);
@@ -404,13 +499,21 @@ impl Verify<'_> {
     fn names_there(&mut self, dir: ObjectId) -> Result<Vec<(Bytes, ObjectId)>, VerifyError> {
         let mut all: Vec<(Bytes, ObjectId)> = Vec::new();
         loop {
-            let after = all.last().map_or_else(Bytes::default, |(name, _)| name.clone());
+            let after = all
+                .last()
+                .map_or_else(Bytes::default, |(name, _)| name.clone());
             let number = self.ask(Question::Entries { dir, after })?;
-            let Said::Entries(part) = self.answer(number)? else { return Err(nonsense()) };
+            let Said::Entries(part) = self.answer(number)? else {
+                return Err(nonsense());
+            };
             let Some(part) = part else { return Ok(all) };
             let more = part.more && !part.entries.is_empty();
             // Sorted and going on, or the peer could keep us asking.
-            let ascends = all.last().into_iter().chain(&part.entries).is_sorted_by(|(a, _), (b, _)| a < b);
+            let ascends = all
+                .last()
+                .into_iter()
+                .chain(&part.entries)
+                .is_sorted_by(|(a, _), (b, _)| a < b);
             if !ascends {
                 return Err(nonsense());
             }

@@ -65,7 +65,9 @@ pub enum DatagramError {
 fn sending_key(key: &Key, salt: &[u8; 16]) -> LessSafeKey {
     let prk = hkdf::Salt::new(hkdf::HKDF_SHA256, key.secret()).extract(salt);
     let secret = expand(&prk, &[b"understudy datagrams aes-256-gcm"]);
-    LessSafeKey::new(UnboundKey::new(&AES_256_GCM, secret.as_ref()).expect("AES-256 takes 32 bytes"))
+    LessSafeKey::new(
+        UnboundKey::new(&AES_256_GCM, secret.as_ref()).expect("AES-256 takes 32 bytes"),
+    )
 }
 
 fn nonce(counter: u64) -> Nonce {
@@ -91,7 +93,12 @@ impl DatagramSealer {
         let mut salt = [0; 16];
         rand::fill(&mut salt).map_err(|_| DatagramError::Exhausted)?;
         let first = ring.first();
-        Ok(DatagramSealer { key_id: first.id, salt, key: sending_key(first, &salt), counter: AtomicU64::new(0) })
+        Ok(DatagramSealer {
+            key_id: first.id,
+            salt,
+            key: sending_key(first, &salt),
+            counter: AtomicU64::new(0),
+        })
     }
 
     /// A sealed datagram of `kind` for the node `to`.
@@ -108,13 +115,25 @@ impl DatagramSealer {
             return Err(DatagramError::Exhausted);
         }
         let (key_id, salt) = (self.key_id, self.salt);
-        let header = DatagramHeader { magic: MAGIC, kind, reserved: 0, to: to.into(), key_id, salt, counter: counter.into() };
+        let header = DatagramHeader {
+            magic: MAGIC,
+            kind,
+            reserved: 0,
+            to: to.into(),
+            key_id,
+            salt,
+            counter: counter.into(),
+        };
         let mut out = Vec::with_capacity(HEADER + plain.len() + TAG);
         out.extend_from_slice(header.as_bytes());
         out.extend_from_slice(plain);
         let tag = self
             .key
-            .seal_in_place_separate_tag(nonce(counter), Aad::from(header.as_bytes()), &mut out[HEADER..])
+            .seal_in_place_separate_tag(
+                nonce(counter),
+                Aad::from(header.as_bytes()),
+                &mut out[HEADER..],
+            )
             .map_err(|_| DatagramError::Exhausted)?;
         out.extend_from_slice(tag.as_ref());
         Ok(out)
@@ -130,7 +149,10 @@ pub struct DatagramOpener {
 impl DatagramOpener {
     /// Accepts all keys of the ring.
     pub fn new(ring: KeyRing) -> Self {
-        DatagramOpener { ring, remembered: VecDeque::new() }
+        DatagramOpener {
+            ring,
+            remembered: VecDeque::new(),
+        }
     }
 
     /// From now on accepts the keys of another ring.
@@ -143,8 +165,14 @@ impl DatagramOpener {
     ///
     /// # Errors
     /// It is none of ours (`Stranger`), for another node (`Misdirected`), under a key that is not in the ring (`UnknownKey`), or altered.
-    pub fn open<'a>(&mut self, me: u16, datagram: &'a mut [u8]) -> Result<(u8, &'a [u8]), DatagramError> {
-        let Some((start, sealed)) = datagram.split_at_mut_checked(HEADER) else { return Err(DatagramError::Stranger) };
+    pub fn open<'a>(
+        &mut self,
+        me: u16,
+        datagram: &'a mut [u8],
+    ) -> Result<(u8, &'a [u8]), DatagramError> {
+        let Some((start, sealed)) = datagram.split_at_mut_checked(HEADER) else {
+            return Err(DatagramError::Stranger);
+        };
         let header = DatagramHeader::read_from_bytes(start).map_err(|_| DatagramError::Stranger)?;
         if header.magic != MAGIC || sealed.len() < TAG || HEADER + sealed.len() > MOST {
             return Err(DatagramError::Stranger);
@@ -152,14 +180,30 @@ impl DatagramOpener {
         if header.to.get() != me {
             return Err(DatagramError::Misdirected);
         }
-        let known = self.remembered.iter().find(|(id, salt, _)| *id == header.key_id && *salt == header.salt);
+        let known = self
+            .remembered
+            .iter()
+            .find(|(id, salt, _)| *id == header.key_id && *salt == header.salt);
         let fresh = match known {
             Some(_) => None,
-            None => Some(sending_key(self.ring.find(&header.key_id).ok_or(DatagramError::UnknownKey)?, &header.salt)),
+            None => Some(sending_key(
+                self.ring
+                    .find(&header.key_id)
+                    .ok_or(DatagramError::UnknownKey)?,
+                &header.salt,
+            )),
         };
-        let key = fresh.as_ref().or(known.map(|(_, _, key)| key)).ok_or(DatagramError::UnknownKey)?;
-        let plain =
-            key.open_in_place(nonce(header.counter.get()), Aad::from(header.as_bytes()), sealed).map_err(|_| DatagramError::Forged)?;
+        let key = fresh
+            .as_ref()
+            .or(known.map(|(_, _, key)| key))
+            .ok_or(DatagramError::UnknownKey)?;
+        let plain = key
+            .open_in_place(
+                nonce(header.counter.get()),
+                Aad::from(header.as_bytes()),
+                sealed,
+            )
+            .map_err(|_| DatagramError::Forged)?;
         if let Some(key) = fresh {
             if self.remembered.len() == REMEMBERED {
                 self.remembered.pop_front();
@@ -189,15 +233,24 @@ mod tests {
         let mut opener = DatagramOpener::new(ring(&[1]));
         for text in ["one", "two", ""] {
             let mut sealed = sealer.seal(7, 2, text.as_bytes()).expect("short");
-            assert_eq!(opener.open(3, &mut sealed.clone()), Err(DatagramError::Misdirected));
+            assert_eq!(
+                opener.open(3, &mut sealed.clone()),
+                Err(DatagramError::Misdirected)
+            );
             assert_eq!(opener.open(2, &mut sealed), Ok((7, text.as_bytes())));
         }
-        assert_eq!(sealer.seal(7, 2, &[0; MOST]), Err(DatagramError::TooLong(MOST)));
+        assert_eq!(
+            sealer.seal(7, 2, &[0; MOST]),
+            Err(DatagramError::TooLong(MOST))
+        );
     }
 
     #[test]
     fn every_altered_byte_is_noticed() {
-        let sealed = DatagramSealer::new(&ring(&[1])).expect("random").seal(1, 2, b"a beat").expect("short");
+        let sealed = DatagramSealer::new(&ring(&[1]))
+            .expect("random")
+            .seal(1, 2, b"a beat")
+            .expect("short");
         let mut opener = DatagramOpener::new(ring(&[1]));
         for at in 0..sealed.len() {
             let mut altered = sealed.clone();
@@ -205,7 +258,10 @@ mod tests {
             assert!(opener.open(2, &mut altered).is_err(), "byte {at}");
         }
         for length in 0..sealed.len() {
-            assert!(opener.open(2, &mut sealed[..length].to_vec()).is_err(), "cut at {length}");
+            assert!(
+                opener.open(2, &mut sealed[..length].to_vec()).is_err(),
+                "cut at {length}"
+            );
         }
         assert!(opener.open(2, &mut sealed.clone()).is_ok());
     }
@@ -214,14 +270,23 @@ mod tests {
     fn keys_rotate_one_step_at_a_time() {
         let mut opener = DatagramOpener::new(ring(&[1, 2]));
         for first in [1, 2] {
-            let mut sealed = DatagramSealer::new(&ring(&[first])).expect("random").seal(1, 2, b"x").expect("short");
+            let mut sealed = DatagramSealer::new(&ring(&[first]))
+                .expect("random")
+                .seal(1, 2, b"x")
+                .expect("short");
             assert!(opener.open(2, &mut sealed).is_ok());
         }
         opener.replace(ring(&[2]));
-        let mut old = DatagramSealer::new(&ring(&[1])).expect("random").seal(1, 2, b"x").expect("short");
+        let mut old = DatagramSealer::new(&ring(&[1]))
+            .expect("random")
+            .seal(1, 2, b"x")
+            .expect("short");
         assert_eq!(opener.open(2, &mut old), Err(DatagramError::UnknownKey));
         let other = KeyRing::new(vec![Key::new([2; 16], [9; 32])]).expect("a ring");
-        let mut forged = DatagramSealer::new(&other).expect("random").seal(1, 2, b"x").expect("short");
+        let mut forged = DatagramSealer::new(&other)
+            .expect("random")
+            .seal(1, 2, b"x")
+            .expect("short");
         assert_eq!(opener.open(2, &mut forged), Err(DatagramError::Forged));
     }
 
@@ -229,7 +294,10 @@ mod tests {
     fn many_starts_of_senders_are_remembered_within_bounds() {
         let mut opener = DatagramOpener::new(ring(&[1]));
         for _ in 0..REMEMBERED + 10 {
-            let mut sealed = DatagramSealer::new(&ring(&[1])).expect("random").seal(1, 2, b"x").expect("short");
+            let mut sealed = DatagramSealer::new(&ring(&[1]))
+                .expect("random")
+                .seal(1, 2, b"x")
+                .expect("short");
             assert!(opener.open(2, &mut sealed).is_ok());
         }
         assert_eq!(opener.remembered.len(), REMEMBERED);

@@ -64,13 +64,18 @@ impl Keys {
 }
 
 fn derive(secret: &[u8; 32], label: &[u8]) -> Zeroizing<[u8; 32]> {
-    expand(&hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, secret), &[label])
+    expand(
+        &hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, secret),
+        &[label],
+    )
 }
 
 /// HKDF-Expand to 32 bytes.
 pub(super) fn expand(prk: &hkdf::Prk, info: &[&[u8]]) -> Zeroizing<[u8; 32]> {
     let mut out = Zeroizing::new([0; 32]);
-    prk.expand(info, hkdf::HKDF_SHA256).and_then(|okm| okm.fill(out.as_mut())).expect("one hash of output is within what HKDF gives");
+    prk.expand(info, hkdf::HKDF_SHA256)
+        .and_then(|okm| okm.fill(out.as_mut()))
+        .expect("one hash of output is within what HKDF gives");
     out
 }
 
@@ -97,7 +102,13 @@ impl Sealer {
     ///
     /// # Errors
     /// Body or payload is beyond its bound in [`limits`], or the cipher cannot go on.
-    pub fn seal(&mut self, header: &mut Header, body: &[u8], payload: &[u8], out: &mut Vec<u8>) -> Result<(), WireError> {
+    pub fn seal(
+        &mut self,
+        header: &mut Header,
+        body: &[u8],
+        payload: &[u8],
+        out: &mut Vec<u8>,
+    ) -> Result<(), WireError> {
         within("body", body.len(), limits::FRAME_BODY)?;
         within("payload", payload.len(), limits::FRAME_PAYLOAD)?;
         header.body_len = (body.len() as u32).into();
@@ -125,7 +136,11 @@ impl Sealer {
 }
 
 fn within(what: &'static str, length: usize, most: usize) -> Result<(), WireError> {
-    if length > most { Err(WireError::TooLong { what, length, most }) } else { Ok(()) }
+    if length > most {
+        Err(WireError::TooLong { what, length, most })
+    } else {
+        Ok(())
+    }
 }
 
 /// A frame, opened in the buffer it arrived in.
@@ -152,17 +167,31 @@ impl Opener {
     /// What the length field announces, if a frame can be that long.
     pub fn length(field: [u8; LENGTH]) -> Result<usize, WireError> {
         let length = u32::from_le_bytes(field) as usize;
-        if (LEAST..=MOST).contains(&length) { Ok(length) } else { Err(WireError::Length { length, least: LEAST, most: MOST }) }
+        if (LEAST..=MOST).contains(&length) {
+            Ok(length)
+        } else {
+            Err(WireError::Length {
+                length,
+                least: LEAST,
+                most: MOST,
+            })
+        }
     }
 
     /// Opens in place the frame that follows a length field. After an error the stream is lost.
-    pub fn open<'a>(&mut self, field: [u8; LENGTH], sealed: &'a mut [u8]) -> Result<Frame<'a>, WireError> {
+    pub fn open<'a>(
+        &mut self,
+        field: [u8; LENGTH],
+        sealed: &'a mut [u8],
+    ) -> Result<Frame<'a>, WireError> {
         let length = Opener::length(field)?;
         if length != sealed.len() {
             return Err(WireError::Truncated);
         }
         let plain: &[u8] = match self.0.advance()? {
-            Some((key, nonce)) => key.open_in_place(nonce, Aad::from(field), sealed).map_err(|_| WireError::Forged)?,
+            Some((key, nonce)) => key
+                .open_in_place(nonce, Aad::from(field), sealed)
+                .map_err(|_| WireError::Forged)?,
             None => {
                 let (plain, tag) = sealed.split_at(length - TAG);
                 if tag != [0; TAG] {
@@ -176,14 +205,23 @@ impl Opener {
 }
 
 fn split(plain: &[u8]) -> Result<Frame<'_>, WireError> {
-    let parts = |body, payload| WireError::Parts { body, payload, together: plain.len() };
+    let parts = |body, payload| WireError::Parts {
+        body,
+        payload,
+        together: plain.len(),
+    };
     let (header, rest) = Header::ref_from_prefix(plain).map_err(|_| parts(0, 0))?;
     let (body, payload) = (header.body_len(), header.payload_len());
-    if body > limits::FRAME_BODY || payload > limits::FRAME_PAYLOAD || body + payload != rest.len() {
+    if body > limits::FRAME_BODY || payload > limits::FRAME_PAYLOAD || body + payload != rest.len()
+    {
         return Err(parts(body, payload));
     }
     let (body, payload) = rest.split_at(body);
-    Ok(Frame { header, body, payload })
+    Ok(Frame {
+        header,
+        body,
+        payload,
+    })
 }
 
 #[cfg(test)]
@@ -207,7 +245,19 @@ impl Opener {
 // body. What the fields mean depends on `kind`, which this layer does not interpret.
 
 /// Little endian, without padding, readable at any address.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    FromBytes,
+    IntoBytes,
+    KnownLayout,
+    Immutable,
+    Unaligned,
+)]
 #[repr(C)]
 pub struct Header {
     pub kind: u8,
@@ -235,7 +285,10 @@ const _: () = assert!(size_of::<Header>() == HEADER);
 impl Header {
     /// A header of this kind, everything else 0.
     pub fn new(kind: u8) -> Self {
-        Header { kind, ..Header::default() }
+        Header {
+            kind,
+            ..Header::default()
+        }
     }
 
     /// Place in the sequence, and the highest place acknowledged when this was issued.
@@ -340,7 +393,14 @@ impl<R: Recv> FrameReader<R> {
 
     /// The same with a buffer of so many bytes, which grows when a frame needs it: for connections that say little.
     pub fn with_buffer(source: R, opener: Opener, bytes: usize) -> Self {
-        FrameReader { source, opener, buffer: vec![0; bytes], start: 0, end: 0, failed: false }
+        FrameReader {
+            source,
+            opener,
+            buffer: vec![0; bytes],
+            start: 0,
+            end: 0,
+            failed: false,
+        }
     }
 
     /// What is read from.
@@ -355,13 +415,18 @@ impl<R: Recv> FrameReader<R> {
         if self.failed {
             return Err(WireError::Failed);
         }
-        let result = self.make_room().and_then(|room| if room { self.receive() } else { Ok(0) });
+        let result = self
+            .make_room()
+            .and_then(|room| if room { self.receive() } else { Ok(0) });
         self.failed = result.as_ref().is_err_and(|e| !e.is_timeout());
         result
     }
 
     /// The next complete frame among the received bytes; `None`: `fill` first.
-    #[expect(clippy::should_implement_trait, reason = "the frame borrows the reader, which Iterator cannot say")]
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "the frame borrows the reader, which Iterator cannot say"
+    )]
     pub fn next(&mut self) -> Result<Option<Frame<'_>>, WireError> {
         if self.failed {
             return Err(WireError::Failed);
@@ -383,7 +448,10 @@ impl<R: Recv> FrameReader<R> {
 
     /// True when `next` has something to say without another `fill`.
     pub fn has_frame(&self) -> bool {
-        self.failed || self.announced().map_or(true, |a| a.is_some_and(|(_, l)| self.end - self.start >= LENGTH + l))
+        self.failed
+            || self.announced().map_or(true, |a| {
+                a.is_some_and(|(_, l)| self.end - self.start >= LENGTH + l)
+            })
     }
 
     /// The length field of the frame at the front, if it is there.
@@ -407,7 +475,8 @@ impl<R: Recv> FrameReader<R> {
             (self.start, self.end) = (0, have);
         }
         if self.start + need > self.buffer.len() {
-            self.buffer.resize((need * 2).min(limits::RECEIVE_BUFFER_MAX), 0);
+            self.buffer
+                .resize((need * 2).min(limits::RECEIVE_BUFFER_MAX), 0);
         }
         Ok(self.end < self.buffer.len())
     }

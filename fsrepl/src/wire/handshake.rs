@@ -24,7 +24,10 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use zeroize::Zeroizing;
 
 /// Protocol versions this program speaks.
-const VERSIONS: Versions = Versions { oldest: 1, newest: 3 };
+const VERSIONS: Versions = Versions {
+    oldest: 1,
+    newest: 3,
+};
 /// Since this one a secondary makes files that get their name later ([`crate::id::ObjectId::NAMELESS`]).
 pub const NAMELESS: u16 = 2;
 /// Since this one it keeps one order over the directories of a module ([`crate::op::kind::AFTER`]).
@@ -32,7 +35,10 @@ pub const WRITE_ORDER: u16 = 3;
 
 /// What this node says it speaks.
 fn spoken() -> Versions {
-    faults::protocol_version().map_or(VERSIONS, |version| Versions { oldest: version, newest: version })
+    faults::protocol_version().map_or(VERSIONS, |version| Versions {
+        oldest: version,
+        newest: version,
+    })
 }
 
 /// Kinds of the two sealed frames of a handshake.
@@ -55,7 +61,14 @@ pub enum Channel {
 
 impl Channel {
     fn of(number: u8) -> Option<Self> {
-        [Channel::Ordered, Channel::Bulk, Channel::Control, Channel::Witness].into_iter().find(|c| *c as u8 == number)
+        [
+            Channel::Ordered,
+            Channel::Bulk,
+            Channel::Control,
+            Channel::Witness,
+        ]
+        .into_iter()
+        .find(|c| *c as u8 == number)
     }
 }
 
@@ -65,14 +78,22 @@ pub enum HandshakeError {
     /// What answers (or asks) speaks another protocol.
     #[error("the other end does not speak this protocol: is the address right?")]
     Stranger,
-    #[error("protocol versions do not meet: this node speaks {ours}, the peer {theirs}: upgrade the older one")]
+    #[error(
+        "protocol versions do not meet: this node speaks {ours}, the peer {theirs}: upgrade the older one"
+    )]
     Version { ours: String, theirs: String },
-    #[error("the peer runs with --insecure and this node with a key: give both the same key file, or neither")]
+    #[error(
+        "the peer runs with --insecure and this node with a key: give both the same key file, or neither"
+    )]
     PeerInsecure,
-    #[error("the peer wants a key and this node runs with --insecure: give both the same key file, or neither")]
+    #[error(
+        "the peer wants a key and this node runs with --insecure: give both the same key file, or neither"
+    )]
     PeerKeyed,
     /// The id is the one the connecting node chose.
-    #[error("the nodes have different keys: key {id} is not the same on both: give both the same key file")]
+    #[error(
+        "the nodes have different keys: key {id} is not the same on both: give both the same key file"
+    )]
     DifferentKeys { id: String },
     /// In the acceptor's words.
     #[error("the peer refused: {0}")]
@@ -100,7 +121,9 @@ impl From<io::Error> for HandshakeError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => HandshakeError::Timeout,
-            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => HandshakeError::Closed,
+            io::ErrorKind::UnexpectedEof
+            | io::ErrorKind::ConnectionReset
+            | io::ErrorKind::BrokenPipe => HandshakeError::Closed,
             _ => HandshakeError::Io(error),
         }
     }
@@ -124,7 +147,13 @@ pub struct Established {
 
 impl std::fmt::Debug for Established {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Established({:?}, version {}, hello of {} bytes)", self.channel, self.version, self.peer_hello.len())
+        write!(
+            f,
+            "Established({:?}, version {}, hello of {} bytes)",
+            self.channel,
+            self.version,
+            self.peer_hello.len()
+        )
     }
 }
 
@@ -132,8 +161,16 @@ impl std::fmt::Debug for Established {
 ///
 /// # Errors
 /// The ends share no version, mode or key, the peer refuses, or the connection or the time ends first.
-pub fn connect(stream: &TcpStream, auth: &Auth, channel: Channel, hello: &[u8], deadline: Instant) -> Result<Established, HandshakeError> {
-    Timed::run(stream, deadline, |s| connect_on(s, spoken(), auth, channel, hello))
+pub fn connect(
+    stream: &TcpStream,
+    auth: &Auth,
+    channel: Channel,
+    hello: &[u8],
+    deadline: Instant,
+) -> Result<Established, HandshakeError> {
+    Timed::run(stream, deadline, |s| {
+        connect_on(s, spoken(), auth, channel, hello)
+    })
 }
 
 /// Answers a connection. `respond` sees the peer's hello only after the peer has proved its key; it
@@ -159,8 +196,11 @@ fn connect_on<S: Read + Write>(
 ) -> Result<Established, HandshakeError> {
     fits(hello)?;
     let (key, ephemeral) = (own_key(auth), fresh(auth)?);
-    let ours =
-        Greeting { key_id: key.as_ref().map_or([0; 16], |k| k.id), channel: channel as u8, ..greet(CONNECTOR, versions, auth, &ephemeral) };
+    let ours = Greeting {
+        key_id: key.as_ref().map_or([0; 16], |k| k.id),
+        channel: channel as u8,
+        ..greet(CONNECTOR, versions, auth, &ephemeral)
+    };
     stream.write_all(ours.as_bytes())?;
 
     let theirs = read_greeting(stream, ACCEPTOR)?;
@@ -181,7 +221,14 @@ fn connect_on<S: Read + Write>(
         (REFUSAL, words) => return Err(HandshakeError::Refused(legible(&words))),
         _ => return Err(HandshakeError::Malformed("neither hello nor refusal")),
     };
-    Ok(Established { sealer, opener, peer_hello, channel, version, key_id: ours.key_id })
+    Ok(Established {
+        sealer,
+        opener,
+        peer_hello,
+        channel,
+        version,
+        key_id: ours.key_id,
+    })
 }
 
 fn accept_on<S: Read + Write>(
@@ -192,7 +239,11 @@ fn accept_on<S: Read + Write>(
 ) -> Result<Established, HandshakeError> {
     let theirs = read_greeting(stream, CONNECTOR)?;
     let ephemeral = fresh(auth)?;
-    let mut ours = Greeting { key_id: theirs.key_id, channel: theirs.channel, ..greet(ACCEPTOR, versions, auth, &ephemeral) };
+    let mut ours = Greeting {
+        key_id: theirs.key_id,
+        channel: theirs.channel,
+        ..greet(ACCEPTOR, versions, auth, &ephemeral)
+    };
     let (key, channel, version) = match examine(versions, auth, &theirs) {
         Ok(examined) => examined,
         Err((verdict, error)) => {
@@ -220,17 +271,31 @@ fn accept_on<S: Read + Write>(
     });
     let (kind, said) = match &answer {
         Ok(hello) => (HELLO, &hello[..]),
-        Err(words) => (REFUSAL, &words.as_bytes()[..words.len().min(limits::REFUSAL)]),
+        Err(words) => (
+            REFUSAL,
+            &words.as_bytes()[..words.len().min(limits::REFUSAL)],
+        ),
     };
     let mut message = Vec::new();
     sealer.seal(&mut Header::new(kind), said, &[], &mut message)?;
     stream.write_all(&message)?;
     answer.map_err(HandshakeError::Refusing)?;
-    Ok(Established { sealer, opener, peer_hello, channel, version, key_id: theirs.key_id })
+    Ok(Established {
+        sealer,
+        opener,
+        peer_hello,
+        channel,
+        version,
+        key_id: theirs.key_id,
+    })
 }
 
 /// The acceptor's view of a connector's greeting: what to go on with, or the verdict to send.
-fn examine(versions: Versions, auth: &Auth, theirs: &Greeting) -> Result<(Option<Key>, Channel, u16), (u8, HandshakeError)> {
+fn examine(
+    versions: Versions,
+    auth: &Auth,
+    theirs: &Greeting,
+) -> Result<(Option<Key>, Channel, u16), (u8, HandshakeError)> {
     let Some(version) = versions.common(Versions::of(theirs)) else {
         return Err((VERSION, skewed(versions, Versions::of(theirs))));
     };
@@ -268,16 +333,23 @@ fn judge(ours: &Greeting, theirs: &Greeting) -> Result<u16, HandshakeError> {
         KEY => Err(different(ours)),
         VERSION => Err(skewed(own, other)),
         CHANNEL => Err(HandshakeError::Malformed("it does not know this channel")),
-        _ => Err(HandshakeError::Malformed("its greeting does not match ours")),
+        _ => Err(HandshakeError::Malformed(
+            "its greeting does not match ours",
+        )),
     }
 }
 
 fn skewed(ours: Versions, theirs: Versions) -> HandshakeError {
-    HandshakeError::Version { ours: ours.to_string(), theirs: theirs.to_string() }
+    HandshakeError::Version {
+        ours: ours.to_string(),
+        theirs: theirs.to_string(),
+    }
 }
 
 fn different(connector: &Greeting) -> HandshakeError {
-    HandshakeError::DifferentKeys { id: Hex(&connector.key_id).to_string() }
+    HandshakeError::DifferentKeys {
+        id: Hex(&connector.key_id).to_string(),
+    }
 }
 
 fn own_key(auth: &Auth) -> Option<Key> {
@@ -296,7 +368,11 @@ fn greet(magic: [u8; 8], versions: Versions, auth: &Auth, ephemeral: &Ephemeral)
         magic,
         oldest: versions.oldest.into(),
         newest: versions.newest.into(),
-        mode: if matches!(auth, Auth::Keys(_)) { KEYED } else { INSECURE },
+        mode: if matches!(auth, Auth::Keys(_)) {
+            KEYED
+        } else {
+            INSECURE
+        },
         public: ephemeral.public,
         ..Greeting::default()
     }
@@ -309,13 +385,23 @@ fn schedule(
     connector: &Greeting,
     acceptor: &Greeting,
 ) -> Result<Schedule, HandshakeError> {
-    Schedule::new(key.map_or(&[0; 32], Key::secret), ours, peer, connector, acceptor)
-        .ok_or(HandshakeError::Malformed("unusable ephemeral key"))
+    Schedule::new(
+        key.map_or(&[0; 32], Key::secret),
+        ours,
+        peer,
+        connector,
+        acceptor,
+    )
+    .ok_or(HandshakeError::Malformed("unusable ephemeral key"))
 }
 
 /// What we seal with and open with, as the end `us`.
 fn frames(auth: &Auth, schedule: &Schedule, us: End, connector: &Greeting) -> (Sealer, Opener) {
-    let peer = if us == End::Connector { End::Acceptor } else { End::Connector };
+    let peer = if us == End::Connector {
+        End::Acceptor
+    } else {
+        End::Connector
+    };
     match auth {
         Auth::Insecure => (Sealer::insecure(), Opener::insecure()),
         Auth::Keys(_) => {
@@ -326,7 +412,11 @@ fn frames(auth: &Auth, schedule: &Schedule, us: End, connector: &Greeting) -> (S
 }
 
 fn fits(hello: &[u8]) -> Result<(), HandshakeError> {
-    if hello.len() > limits::HELLO { Err(HandshakeError::HelloTooLong(hello.len())) } else { Ok(()) }
+    if hello.len() > limits::HELLO {
+        Err(HandshakeError::HelloTooLong(hello.len()))
+    } else {
+        Ok(())
+    }
 }
 
 fn read_array<S: Read, const N: usize>(stream: &mut S) -> Result<[u8; N], HandshakeError> {
@@ -348,7 +438,10 @@ fn read_greeting<S: Read>(stream: &mut S, magic: [u8; 8]) -> Result<Greeting, Ha
 }
 
 /// One sealed frame, not a byte more.
-fn read_hello<S: Read>(stream: &mut S, opener: &mut Opener) -> Result<(u8, Vec<u8>), HandshakeError> {
+fn read_hello<S: Read>(
+    stream: &mut S,
+    opener: &mut Opener,
+) -> Result<(u8, Vec<u8>), HandshakeError> {
     let field: [u8; LENGTH] = read_array(stream)?;
     let length = Opener::length(field)?;
     if length > limits::HELLO + super::frame::LEAST {
@@ -366,7 +459,10 @@ fn read_hello<S: Read>(stream: &mut S, opener: &mut Opener) -> Result<(u8, Vec<u
 /// The peer's words, safe for a terminal.
 fn legible(words: &[u8]) -> String {
     let words = &words[..words.len().min(limits::REFUSAL)];
-    String::from_utf8_lossy(words).chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
+    String::from_utf8_lossy(words)
+        .chars()
+        .map(|c| if c.is_control() { ' ' } else { c })
+        .collect()
 }
 
 /// A stream that gives up at a moment, however slowly bytes drip in.
@@ -441,7 +537,19 @@ const KEY: u8 = 3;
 const CHANNEL: u8 = 4;
 
 /// What either end says first.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    FromBytes,
+    IntoBytes,
+    KnownLayout,
+    Immutable,
+    Unaligned,
+)]
 #[repr(C)]
 struct Greeting {
     pub magic: [u8; 8],
@@ -474,7 +582,10 @@ struct Versions {
 impl Versions {
     /// What the sender of a greeting speaks.
     pub fn of(greeting: &Greeting) -> Self {
-        Versions { oldest: greeting.oldest.get(), newest: greeting.newest.get() }
+        Versions {
+            oldest: greeting.oldest.get(),
+            newest: greeting.newest.get(),
+        }
     }
 
     /// The newest version both speak.
@@ -486,7 +597,11 @@ impl Versions {
 
 impl std::fmt::Display for Versions {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        if self.oldest == self.newest { write!(f, "{}", self.newest) } else { write!(f, "{} to {}", self.oldest, self.newest) }
+        if self.oldest == self.newest {
+            write!(f, "{}", self.newest)
+        } else {
+            write!(f, "{} to {}", self.oldest, self.newest)
+        }
     }
 }
 
@@ -524,21 +639,32 @@ impl Ephemeral {
         let mut public = [0; 32];
         if !keyed {
             rand::fill(&mut public).ok()?;
-            return Some(Ephemeral { private: None, public });
+            return Some(Ephemeral {
+                private: None,
+                public,
+            });
         }
         let private = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).ok()?;
         public.copy_from_slice(private.compute_public_key().ok()?.as_ref());
-        Some(Ephemeral { private: Some(private), public })
+        Some(Ephemeral {
+            private: Some(private),
+            public,
+        })
     }
 
     /// The secret both ends reach; `None` when the peer's half is no usable one.
     fn agree(self, peer: &[u8; 32]) -> Option<Zeroizing<[u8; 32]>> {
         let mut shared = Zeroizing::new([0; 32]);
         if let Some(private) = self.private {
-            agreement::agree_ephemeral(private, UnparsedPublicKey::new(&X25519, peer), (), |secret| {
-                shared.copy_from_slice(secret);
-                Ok(())
-            })
+            agreement::agree_ephemeral(
+                private,
+                UnparsedPublicKey::new(&X25519, peer),
+                (),
+                |secret| {
+                    shared.copy_from_slice(secret);
+                    Ok(())
+                },
+            )
             .ok()?;
         }
         Some(shared)
@@ -553,18 +679,30 @@ struct Schedule {
 
 impl Schedule {
     /// `secret` is the shared key, zeros without one; `peer` the other end's half.
-    pub fn new(secret: &[u8; 32], ours: Ephemeral, peer: &[u8; 32], connector: &Greeting, acceptor: &Greeting) -> Option<Self> {
+    pub fn new(
+        secret: &[u8; 32],
+        ours: Ephemeral,
+        peer: &[u8; 32],
+        connector: &Greeting,
+        acceptor: &Greeting,
+    ) -> Option<Self> {
         let shared = ours.agree(peer)?;
         let mut transcript = digest::Context::new(&digest::SHA256);
         transcript.update(b"understudy handshake 1");
         transcript.update(connector.as_bytes());
         transcript.update(acceptor.as_bytes());
-        Some(Schedule { prk: hkdf::Salt::new(hkdf::HKDF_SHA256, secret).extract(shared.as_ref()), transcript: transcript.finish() })
+        Some(Schedule {
+            prk: hkdf::Salt::new(hkdf::HKDF_SHA256, secret).extract(shared.as_ref()),
+            transcript: transcript.finish(),
+        })
     }
 
     /// What only an end that has the key can say.
     pub fn proof(&self, end: End) -> Zeroizing<[u8; 32]> {
-        expand(&self.prk, &[b"understudy proof ", end.label(), self.transcript.as_ref()])
+        expand(
+            &self.prk,
+            &[b"understudy proof ", end.label(), self.transcript.as_ref()],
+        )
     }
 
     /// Whether `said` is the proof of `end`.
@@ -574,6 +712,14 @@ impl Schedule {
 
     /// What the frames that `end` sends are sealed with.
     pub fn frames(&self, end: End, channel: u8) -> Zeroizing<[u8; 32]> {
-        expand(&self.prk, &[b"understudy frames ", end.label(), &[channel], self.transcript.as_ref()])
+        expand(
+            &self.prk,
+            &[
+                b"understudy frames ",
+                end.label(),
+                &[channel],
+                self.transcript.as_ref(),
+            ],
+        )
     }
 }

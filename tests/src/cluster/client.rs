@@ -62,8 +62,21 @@ impl Clients {
     }
 
     /// The same with threads that are numbered from `from` on: of two runs, each has its own registers.
-    pub fn numbered(first_process: i32, address: SocketAddr, from: usize, threads: usize, seed: u64) -> Clients {
-        Clients::patient(first_process, address, (ANSWER, Duration::ZERO), from, threads, seed)
+    pub fn numbered(
+        first_process: i32,
+        address: SocketAddr,
+        from: usize,
+        threads: usize,
+        seed: u64,
+    ) -> Clients {
+        Clients::patient(
+            first_process,
+            address,
+            (ANSWER, Duration::ZERO),
+            from,
+            threads,
+            seed,
+        )
     }
 
     /// The same, who wait so long for a connection, and for an answer, before they try again; and so long before their next order.
@@ -86,20 +99,40 @@ impl Clients {
             tally: Default::default(),
         });
         let spawn = |t: usize| {
-            let worker = Worker { t, shared: shared.clone(), rng: Rng::new(seed ^ (t as u64) << 32), connection: None, number: 0 };
+            let worker = Worker {
+                t,
+                shared: shared.clone(),
+                rng: Rng::new(seed ^ (t as u64) << 32),
+                connection: None,
+                number: 0,
+            };
             std::thread::spawn(move || worker.work())
         };
-        Clients { threads: from + threads, workers: (from..from + threads).map(spawn).collect(), shared }
+        Clients {
+            threads: from + threads,
+            workers: (from..from + threads).map(spawn).collect(),
+            shared,
+        }
     }
 
     /// What was acknowledged so far.
     pub fn tally(&self) -> Tally {
-        self.shared.tally.0.lock().expect("no panic under this lock").clone()
+        self.shared
+            .tally
+            .0
+            .lock()
+            .expect("no panic under this lock")
+            .clone()
     }
 
     /// Begins to measure the longest time without an acknowledgement, and who acknowledges first, anew.
     pub fn mark(&self) {
-        let mut tally = self.shared.tally.0.lock().expect("no panic under this lock");
+        let mut tally = self
+            .shared
+            .tally
+            .0
+            .lock()
+            .expect("no panic under this lock");
         tally.gap = Duration::ZERO;
         tally.first.clear();
         tally.latest = None;
@@ -108,14 +141,20 @@ impl Clients {
     /// Waits for `n` more acknowledgements than there were when this was called.
     pub fn wait_more(&self, n: u64, limit: Duration) {
         let wanted = self.tally().acknowledged + n;
-        self.wait(limit, &format!("{n} more acknowledgements"), |tally| tally.acknowledged >= wanted);
+        self.wait(limit, &format!("{n} more acknowledgements"), |tally| {
+            tally.acknowledged >= wanted
+        });
     }
 
     /// Waits for `n` more acknowledgements by `node`.
     pub fn wait_by(&self, node: &str, n: u64, limit: Duration) {
         let of = |tally: &Tally| tally.by.get(node).copied().unwrap_or_default();
         let wanted = of(&self.tally()) + n;
-        self.wait(limit, &format!("{n} more acknowledgements by {node}"), |tally| of(tally) >= wanted);
+        self.wait(
+            limit,
+            &format!("{n} more acknowledgements by {node}"),
+            |tally| of(tally) >= wanted,
+        );
     }
 
     fn wait(&self, limit: Duration, what: &str, enough: impl Fn(&Tally) -> bool) {
@@ -125,7 +164,10 @@ impl Clients {
         while !enough(&tally) {
             let left = end.saturating_duration_since(Instant::now());
             assert!(!left.is_zero(), "no {what} within {limit:?}: {tally:?}");
-            tally = changed.wait_timeout(tally, left).expect("no panic under this lock").0;
+            tally = changed
+                .wait_timeout(tally, left)
+                .expect("no panic under this lock")
+                .0;
         }
     }
 
@@ -165,17 +207,34 @@ impl Worker {
 
     fn choose(&mut self) -> Order {
         let (register, removes) = match self.rng.below(8) {
-            0..=3 => (Register::Slot(self.t, self.rng.below(SLOTS as u64) as usize), false),
+            0..=3 => (
+                Register::Slot(self.t, self.rng.below(SLOTS as u64) as usize),
+                false,
+            ),
             4 | 5 => (Register::Log(self.t), false),
-            _ => (Register::Name(self.t, self.rng.below(NAMES as u64) as usize), self.rng.one_in(4)),
+            _ => (
+                Register::Name(self.t, self.rng.below(NAMES as u64) as usize),
+                self.rng.one_in(4),
+            ),
         };
         let sync = self.rng.one_in(SYNC);
         self.number += 1;
         let mut notes = self.shared.notes.lock().expect("no panic under this lock");
         let ops = notes.entry(register).or_default();
         let issued = self.shared.moment.fetch_add(1, Ordering::SeqCst);
-        ops.push(Op { issued, acknowledged: u64::MAX, removes, flushed: false });
-        Order { number: self.number, register, version: ops.len() as u64, removes, sync }
+        ops.push(Op {
+            issued,
+            acknowledged: u64::MAX,
+            removes,
+            flushed: false,
+        });
+        Order {
+            number: self.number,
+            register,
+            version: ops.len() as u64,
+            removes,
+            sync,
+        }
     }
 
     /// Gives it once; notes the acknowledgement.
@@ -187,17 +246,28 @@ impl Worker {
         let node = ask(connection, order)?;
         let acknowledged = self.shared.moment.fetch_add(1, Ordering::SeqCst);
         let mut notes = self.shared.notes.lock().expect("no panic under this lock");
-        let op = &mut notes.get_mut(&order.register).expect("noted when it was chosen")[order.version as usize - 1];
+        let op = &mut notes
+            .get_mut(&order.register)
+            .expect("noted when it was chosen")[order.version as usize - 1];
         // Names are published without a flush.
-        (op.acknowledged, op.flushed) = (acknowledged, order.sync && !matches!(order.register, Register::Name(..)));
+        (op.acknowledged, op.flushed) = (
+            acknowledged,
+            order.sync && !matches!(order.register, Register::Name(..)),
+        );
         drop(notes);
         let (lock, changed) = &self.shared.tally;
-        let (mut tally, now) = (lock.lock().expect("no panic under this lock"), Instant::now());
+        let (mut tally, now) = (
+            lock.lock().expect("no panic under this lock"),
+            Instant::now(),
+        );
         tally.acknowledged += 1;
         *tally.by.entry(node.clone()).or_default() += 1;
         tally.first.entry(node.clone()).or_insert(now);
         tally.last.insert(node, now);
-        let since = tally.latest.replace(now).map_or(Duration::ZERO, |latest| now - latest);
+        let since = tally
+            .latest
+            .replace(now)
+            .map_or(Duration::ZERO, |latest| now - latest);
         tally.gap = tally.gap.max(since);
         changed.notify_all();
         Ok(())
@@ -229,5 +299,6 @@ fn ask(connection: &mut BufReader<TcpStream>, order: &Order) -> io::Result<Strin
 
 /// One order, given once from the network of the host with this first process: the node that acknowledged it.
 pub fn once(first_process: i32, address: SocketAddr, order: Order) -> io::Result<String> {
-    Namespace::open(&format!("/proc/{first_process}/ns/net"))?.inside(|| ask(&mut connect(address, ANSWER)?, &order))?
+    Namespace::open(&format!("/proc/{first_process}/ns/net"))?
+        .inside(|| ask(&mut connect(address, ANSWER)?, &order))?
 }

@@ -25,13 +25,25 @@ pub struct Etcd {
 
 /// Where `count` members listen for clients.
 pub fn endpoints(address: Ipv4Addr, count: usize) -> Vec<SocketAddr> {
-    (0..count).map(|which| (address, PORT + 2 * which as u16).into()).collect()
+    (0..count)
+        .map(|which| (address, PORT + 2 * which as u16).into())
+        .collect()
 }
 
 impl Etcd {
     /// Fresh members, which serve.
-    pub fn start(host: &Host, address: Ipv4Addr, count: usize, tls: Option<[Vec<String>; 2]>) -> Etcd {
-        let mut etcd = Etcd { members: (0..count).map(|_| None).collect(), address, data: host.dir.join("etcd"), tls };
+    pub fn start(
+        host: &Host,
+        address: Ipv4Addr,
+        count: usize,
+        tls: Option<[Vec<String>; 2]>,
+    ) -> Etcd {
+        let mut etcd = Etcd {
+            members: (0..count).map(|_| None).collect(),
+            address,
+            data: host.dir.join("etcd"),
+            tls,
+        };
         fs::create_dir_all(&etcd.data).expect("create the members' directory");
         etcd.run_all(host);
         etcd
@@ -44,20 +56,42 @@ impl Etcd {
                 self.members[which] = Some(self.run(host, which));
             }
         }
-        let healthy = || self.try_control(host, &["endpoint", "health"]).0.then_some(());
-        assert!(wait_for(SOON, healthy).is_some(), "etcd does not serve: {}", self.try_control(host, &["endpoint", "health"]).1);
+        let healthy = || {
+            self.try_control(host, &["endpoint", "health"])
+                .0
+                .then_some(())
+        };
+        assert!(
+            wait_for(SOON, healthy).is_some(),
+            "etcd does not serve: {}",
+            self.try_control(host, &["endpoint", "health"]).1
+        );
     }
 
     fn run(&self, host: &Host, which: usize) -> Engine {
         let client = self.url(which);
-        let words = ["--listen-client-urls", &client, "--advertise-client-urls", &client, "--listen-peer-urls", &self.peer(which)];
-        let start = Start::program(host, "etcd", &format!("{}-etcd{which}", host.name)).args(words).args(self.identity(which));
-        start.args(self.tls.iter().flat_map(|[member, _]| member)).spawn()
+        let words = [
+            "--listen-client-urls",
+            &client,
+            "--advertise-client-urls",
+            &client,
+            "--listen-peer-urls",
+            &self.peer(which),
+        ];
+        let start = Start::program(host, "etcd", &format!("{}-etcd{which}", host.name))
+            .args(words)
+            .args(self.identity(which));
+        start
+            .args(self.tls.iter().flat_map(|[member, _]| member))
+            .spawn()
     }
 
     fn url(&self, which: usize) -> String {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
-        format!("{scheme}://{}", endpoints(self.address, self.members.len())[which])
+        format!(
+            "{scheme}://{}",
+            endpoints(self.address, self.members.len())[which]
+        )
     }
 
     fn peer(&self, which: usize) -> String {
@@ -66,21 +100,40 @@ impl Etcd {
 
     /// Who a member is: the same words for its start and for a snapshot that is put back.
     fn identity(&self, which: usize) -> [String; 8] {
-        let all: Vec<String> = (0..self.members.len()).map(|one| format!("m{one}={}", self.peer(one))).collect();
+        let all: Vec<String> = (0..self.members.len())
+            .map(|one| format!("m{one}={}", self.peer(one)))
+            .collect();
         let data = self.data.join(format!("m{which}"));
         let [name, peer, all] = [format!("m{which}"), self.peer(which), all.join(",")];
-        let words =
-            ["--name", &name, "--data-dir", &data.display().to_string(), "--initial-advertise-peer-urls", &peer, "--initial-cluster", &all];
+        let words = [
+            "--name",
+            &name,
+            "--data-dir",
+            &data.display().to_string(),
+            "--initial-advertise-peer-urls",
+            &peer,
+            "--initial-cluster",
+            &all,
+        ];
         words.map(str::to_owned)
     }
 
     fn try_control(&self, host: &Host, words: &[&str]) -> (bool, String) {
-        let urls: Vec<String> = (0..self.members.len()).map(|which| self.url(which)).collect();
-        let mut all = vec!["etcdctl".to_owned(), "--endpoints".to_owned(), urls.join(",")];
+        let urls: Vec<String> = (0..self.members.len())
+            .map(|which| self.url(which))
+            .collect();
+        let mut all = vec![
+            "etcdctl".to_owned(),
+            "--endpoints".to_owned(),
+            urls.join(","),
+        ];
         all.extend(self.tls.iter().flat_map(|[_, control]| control.clone()));
         all.extend(words.iter().map(|&word| word.to_owned()));
         let output = host.try_run(all);
-        (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+        (
+            output.status.success(),
+            String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(),
+        )
     }
 
     /// `etcdctl`, which must succeed.
@@ -111,7 +164,14 @@ impl Etcd {
     pub fn save(&self, host: &Host) -> PathBuf {
         let file = self.data.join("snapshot");
         let url = self.url(0);
-        host.run([Path::new("etcdctl"), Path::new("--endpoints"), Path::new(&url), Path::new("snapshot"), Path::new("save"), &file]);
+        host.run([
+            Path::new("etcdctl"),
+            Path::new("--endpoints"),
+            Path::new(&url),
+            Path::new("snapshot"),
+            Path::new("save"),
+            &file,
+        ]);
         file
     }
 
@@ -121,9 +181,15 @@ impl Etcd {
             if self.members[which].is_some() {
                 self.kill(which);
             }
-            fs::remove_dir_all(self.data.join(format!("m{which}"))).expect("remove the member's disk");
+            fs::remove_dir_all(self.data.join(format!("m{which}")))
+                .expect("remove the member's disk");
             let file = snapshot.display().to_string();
-            host.run(["etcdctl", "snapshot", "restore", &file].map(str::to_owned).into_iter().chain(self.identity(which)));
+            host.run(
+                ["etcdctl", "snapshot", "restore", &file]
+                    .map(str::to_owned)
+                    .into_iter()
+                    .chain(self.identity(which)),
+            );
         }
         self.run_all(host);
     }

@@ -36,11 +36,15 @@ pub struct Watch {
 
 /// The host with this first process has the address.
 pub fn has(first_process: i32, address: Ipv4Addr) -> bool {
-    let Ok(table) = fs::read_to_string(format!("/proc/{first_process}/net/fib_trie")) else { return false };
+    let Ok(table) = fs::read_to_string(format!("/proc/{first_process}/net/fib_trie")) else {
+        return false;
+    };
     let name = format!("|-- {address}");
     let mut lines = table.lines();
     while let Some(line) = lines.next() {
-        if line.trim_end().ends_with(&name) && lines.next().is_some_and(|next| next.contains("host LOCAL")) {
+        if line.trim_end().ends_with(&name)
+            && lines.next().is_some_and(|next| next.contains("host LOCAL"))
+        {
             return true;
         }
     }
@@ -50,11 +54,18 @@ pub fn has(first_process: i32, address: Ipv4Addr) -> bool {
 impl Watch {
     /// Begins to look.
     pub fn start(address: Ipv4Addr, hosts: [i32; 2]) -> Watch {
-        let shared =
-            Arc::new(Shared { address, hosts: Mutex::new(hosts.map(Some)), stop: AtomicBool::new(false), found: Mutex::default() });
+        let shared = Arc::new(Shared {
+            address,
+            hosts: Mutex::new(hosts.map(Some)),
+            stop: AtomicBool::new(false),
+            found: Mutex::default(),
+        });
         let looking = shared.clone();
         let thread = std::thread::spawn(move || look(&looking));
-        Watch { shared, thread: Some(thread) }
+        Watch {
+            shared,
+            thread: Some(thread),
+        }
     }
 
     /// Host `which` is off, or cannot do anything about its address: it does not count until it is `back`.
@@ -69,18 +80,32 @@ impl Watch {
 
     /// Looks so far.
     pub fn looks(&self) -> u64 {
-        self.shared.found.lock().expect("no panic under this lock").looks
+        self.shared
+            .found
+            .lock()
+            .expect("no panic under this lock")
+            .looks
     }
 
     /// Both had it at some moment.
     pub fn has_found(&self) -> bool {
-        !self.shared.found.lock().expect("no panic under this lock").both.is_empty()
+        !self
+            .shared
+            .found
+            .lock()
+            .expect("no panic under this lock")
+            .both
+            .is_empty()
     }
 
     /// Ends looking.
     pub fn stop(mut self) -> Found {
         self.end();
-        self.shared.found.lock().expect("no panic under this lock").clone()
+        self.shared
+            .found
+            .lock()
+            .expect("no panic under this lock")
+            .clone()
     }
 
     fn end(&mut self) {

@@ -42,12 +42,23 @@ impl Node {
             fs::create_dir_all(host.dir.join(place)).expect("create the node's places");
         }
         for place in data {
-            let own = host.dir.join(place.file_name().expect("a directory has a name"));
+            let own = host
+                .dir
+                .join(place.file_name().expect("a directory has a name"));
             fs::create_dir_all(&own).expect("create what is replicated");
             // The same path on both nodes, another directory.
             host.run([Path::new("mount"), Path::new("--bind"), &own, place]);
         }
-        Node { name, host, data: data.to_owned(), small: false, boots, older: false, log: None, daemon: None }
+        Node {
+            name,
+            host,
+            data: data.to_owned(),
+            small: false,
+            boots,
+            older: false,
+            log: None,
+            daemon: None,
+        }
     }
 
     /// Writes its configuration.
@@ -66,41 +77,86 @@ impl Node {
 
     /// Starts the daemon and waits until it says that it is ready.
     pub fn start_daemon(&mut self) {
-        let path = self.host.dir.with_file_name(format!("{}-daemon.log", self.name));
-        let log = fs::File::options().create(true).append(true).open(&path).expect("open the daemon's log");
-        let ready = || fs::read_to_string(&path).unwrap_or_default().lines().filter(|&line| line == "ready").count();
+        let path = self
+            .host
+            .dir
+            .with_file_name(format!("{}-daemon.log", self.name));
+        let log = fs::File::options()
+            .create(true)
+            .append(true)
+            .open(&path)
+            .expect("open the daemon's log");
+        let ready = || {
+            fs::read_to_string(&path)
+                .unwrap_or_default()
+                .lines()
+                .filter(|&line| line == "ready")
+                .count()
+        };
         let before = ready();
         let mut command = self.host.command(understudy());
-        command.env("NO_COLOR", "1").env("UNDERSTUDY_TEST_BOOT_ID", format!("{}-{}", self.name, self.boots));
+        command.env("NO_COLOR", "1").env(
+            "UNDERSTUDY_TEST_BOOT_ID",
+            format!("{}-{}", self.name, self.boots),
+        );
         if self.older {
             command.env("UNDERSTUDY_TEST_PROTOCOL_VERSION", "1");
         }
         for place in ["config", "state", "run"] {
             command.arg(format!("--{place}")).arg(self.place(place));
         }
-        command.args(["daemon", "--node", self.name]).stdin(Stdio::null());
-        let errors = self.log.map_or_else(|| log.try_clone().expect("share the log").into(), |unread| unread());
+        command
+            .args(["daemon", "--node", self.name])
+            .stdin(Stdio::null());
+        let errors = self.log.map_or_else(
+            || log.try_clone().expect("share the log").into(),
+            |unread| unread(),
+        );
         command.stdout(log).stderr(errors);
         self.daemon = Some(command.spawn().expect("run nsenter"));
-        assert!(wait_for(PATIENCE, || (ready() > before).then_some(())).is_some(), "{}: the daemon does not start", self.name);
+        assert!(
+            wait_for(PATIENCE, || (ready() > before).then_some(())).is_some(),
+            "{}: the daemon does not start",
+            self.name
+        );
     }
 
     /// Asks the daemon.
     pub fn ask(&self, verb: &str, args: &Value) -> Result<Value, String> {
-        control::call(&self.host.view(&self.place("run/node")), "daemon", verb, args, ORDER)
+        control::call(
+            &self.host.view(&self.place("run/node")),
+            "daemon",
+            verb,
+            args,
+            ORDER,
+        )
     }
 
     /// The run directory is a small file system in memory from now on, as on a real server. Before the daemon starts.
     pub fn small_run(&self) {
         let run = self.place("run");
-        self.host.run(["mount", "-t", "tmpfs", "-o", "size=2m", "tmpfs", &run.display().to_string()]);
+        self.host.run([
+            "mount",
+            "-t",
+            "tmpfs",
+            "-o",
+            "size=2m",
+            "tmpfs",
+            &run.display().to_string(),
+        ]);
     }
 
     /// The state directory is a small disk, which lives through reboots. Before the daemon starts, after each boot.
     pub fn small_state(&self) {
         let image = self.place("state.img");
         if image.exists() {
-            self.host.run([Path::new("mount"), Path::new("-o"), Path::new("loop"), &image, &self.place("state")]);
+            self.host.run([
+                Path::new("mount"),
+                Path::new("-o"),
+                Path::new("loop"),
+                &image,
+                &self.place("state"),
+            ]);
         } else {
             self.host.small_disk("state", "ext4", 8);
         }
@@ -122,9 +178,14 @@ impl Node {
     }
 
     /// The same, whatever comes of it: its code, and all that it printed.
-    pub fn try_operate<S: AsRef<str>>(&self, words: impl IntoIterator<Item = S>) -> (Option<i32>, String) {
+    pub fn try_operate<S: AsRef<str>>(
+        &self,
+        words: impl IntoIterator<Item = S>,
+    ) -> (Option<i32>, String) {
         let output = self.host.try_run(self.command_line(words));
-        let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).concat();
+        let text = [output.stdout, output.stderr]
+            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+            .concat();
         (output.status.code(), text)
     }
 
@@ -132,38 +193,68 @@ impl Node {
     pub fn invite(&self, words: &[&str]) -> Invitation {
         let words = ["invite", "--json"].iter().chain(words);
         let line = self.command_line(words);
-        let mut child =
-            self.host.command(&line[0]).args(&line[1..]).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("run nsenter");
+        let mut child = self
+            .host
+            .command(&line[0])
+            .args(&line[1..])
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("run nsenter");
         let mut said = String::new();
         let mut out = BufReader::new(child.stdout.take().expect("stdout is piped"));
         out.read_line(&mut said).expect("read what it says");
         let said: Value = serde_json::from_str(&said).expect("an invitation");
-        let command = said["command"].as_str().expect("a command").split(' ').skip(1).map(str::to_owned).collect();
-        Invitation { command, child, out }
+        let command = said["command"]
+            .as_str()
+            .expect("a command")
+            .split(' ')
+            .skip(1)
+            .map(str::to_owned)
+            .collect();
+        Invitation {
+            command,
+            child,
+            out,
+        }
     }
 
     /// Follows an invitation, under its own name.
     pub fn join(&self, invitation: &Invitation) -> String {
-        self.operate(invitation.command.iter().map(String::as_str).chain(["--name", self.name]))
+        self.operate(
+            invitation
+                .command
+                .iter()
+                .map(String::as_str)
+                .chain(["--name", self.name]),
+        )
     }
 
     fn command_line<S: AsRef<str>>(&self, words: impl IntoIterator<Item = S>) -> Vec<String> {
-        let places = ["config", "state", "run"].map(|name| [format!("--{name}"), self.place(name).display().to_string()]);
+        let places = ["config", "state", "run"]
+            .map(|name| [format!("--{name}"), self.place(name).display().to_string()]);
         let words = words.into_iter().map(|word| word.as_ref().to_owned());
-        std::iter::once(understudy().display().to_string()).chain(words).chain(places.concat()).collect()
+        std::iter::once(understudy().display().to_string())
+            .chain(words)
+            .chain(places.concat())
+            .collect()
     }
 
     /// An order about the module, which must be carried out.
     pub fn order(&self, verb: &str, mut args: Value) -> Value {
         args["module"] = json!(MODULE);
-        self.ask(verb, &args).unwrap_or_else(|why| panic!("{}: {verb}: {why}", self.name))
+        self.ask(verb, &args)
+            .unwrap_or_else(|why| panic!("{}: {verb}: {why}", self.name))
     }
 
     /// The codes of the module's events here, oldest first.
     pub fn codes(&self) -> Vec<String> {
         let log = self.order("log", json!({ "count": 1000 }));
         let events = log["events"].as_array().cloned().unwrap_or_default();
-        events.iter().filter_map(|event| event["reason_code"].as_str().map(str::to_owned)).collect()
+        events
+            .iter()
+            .filter_map(|event| event["reason_code"].as_str().map(str::to_owned))
+            .collect()
     }
 
     /// The same on this node only.
@@ -173,12 +264,16 @@ impl Node {
 
     /// What the daemon shows of the module; null while it does not answer.
     pub fn shown(&self) -> Value {
-        self.ask("status", &json!({ "module": MODULE })).map_or(Value::Null, |status| status["modules"][0].clone())
+        self.ask("status", &json!({ "module": MODULE }))
+            .map_or(Value::Null, |status| status["modules"][0].clone())
     }
 
     /// The module's state here.
     pub fn state(&self) -> String {
-        self.shown()["state"].as_str().unwrap_or_default().to_owned()
+        self.shown()["state"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned()
     }
 
     /// Waits until `fits` says so of what is shown.
@@ -189,7 +284,11 @@ impl Node {
             if fits(&shown) {
                 return shown;
             }
-            assert!(Instant::now() < end, "{}: not {what} within {limit:?}: {shown:#}", self.name);
+            assert!(
+                Instant::now() < end,
+                "{}: not {what} within {limit:?}: {shown:#}",
+                self.name
+            );
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -206,14 +305,33 @@ impl Node {
 
     /// Waits until its engine has recorded who may go on: `here`, `quorum` or `peer`. The daemon's status does not always tell.
     pub fn wait_right(&self, right: &str, limit: Duration) {
-        let view = || control::call(&self.host.view(&self.place("run")), MODULE, "watch", &json!({}), ORDER);
-        let recorded = || view().is_ok_and(|view| view["identity"]["right"] == right).then_some(());
-        assert!(wait_for(limit, recorded).is_some(), "{}: the right is not `{right}`: {:?}", self.name, view());
+        let view = || {
+            control::call(
+                &self.host.view(&self.place("run")),
+                MODULE,
+                "watch",
+                &json!({}),
+                ORDER,
+            )
+        };
+        let recorded = || {
+            view()
+                .is_ok_and(|view| view["identity"]["right"] == right)
+                .then_some(())
+        };
+        assert!(
+            wait_for(limit, recorded).is_some(),
+            "{}: the right is not `{right}`: {:?}",
+            self.name,
+            view()
+        );
     }
 
     fn find(&self, what: &str) -> Option<i32> {
         let all = self.host.processes();
-        all.into_iter().find(|(_, line)| line.contains(what)).map(|(pid, _)| pid)
+        all.into_iter()
+            .find(|(_, line)| line.contains(what))
+            .map(|(pid, _)| pid)
     }
 
     /// The engine of the module's second directory.
@@ -245,7 +363,10 @@ impl Node {
             "daemon" => self.daemon(),
             _ => None,
         };
-        kill(pid.unwrap_or_else(|| panic!("{}: no {which}", self.name)), Signal::KILL);
+        kill(
+            pid.unwrap_or_else(|| panic!("{}: no {which}", self.name)),
+            Signal::KILL,
+        );
     }
 
     /// SIGKILL to the daemon; waits for its end.
@@ -262,7 +383,11 @@ impl Node {
 
     fn wait_daemon(&mut self) {
         let mut child = self.daemon.take().expect("the daemon was started");
-        assert!(wait_for(PATIENCE, || child.try_wait().expect("wait for a child")).is_some(), "{}: the daemon does not end", self.name);
+        assert!(
+            wait_for(PATIENCE, || child.try_wait().expect("wait for a child")).is_some(),
+            "{}: the daemon does not end",
+            self.name
+        );
     }
 
     /// SIGSTOP to everything on the host but its first process.
@@ -292,8 +417,22 @@ impl Node {
 
     /// The same of all.
     pub fn all_bare(&self) -> Vec<PathBuf> {
-        let own = |place: &PathBuf| self.host.dir.join(place.file_name().expect("a directory has a name"));
-        self.data.iter().map(own).map(|own| if self.small { self.host.view(&own) } else { own }).collect()
+        let own = |place: &PathBuf| {
+            self.host
+                .dir
+                .join(place.file_name().expect("a directory has a name"))
+        };
+        self.data
+            .iter()
+            .map(own)
+            .map(|own| {
+                if self.small {
+                    self.host.view(&own)
+                } else {
+                    own
+                }
+            })
+            .collect()
     }
 
     /// The replicated directory (of several, the first) as the host sees it.
@@ -303,7 +442,10 @@ impl Node {
 
     /// The same of all.
     pub fn all_seen(&self) -> Vec<PathBuf> {
-        self.data.iter().map(|place| self.host.view(place)).collect()
+        self.data
+            .iter()
+            .map(|place| self.host.view(place))
+            .collect()
     }
 
     /// Name of its interface of that number.
@@ -324,8 +466,13 @@ impl Invitation {
     /// It was followed: the end of what it says.
     pub fn end(mut self) -> String {
         let mut said = String::new();
-        self.out.read_to_string(&mut said).expect("read what it says");
-        assert!(self.child.wait().expect("wait for a child").success(), "{said}");
+        self.out
+            .read_to_string(&mut said)
+            .expect("read what it says");
+        assert!(
+            self.child.wait().expect("wait for a child").success(),
+            "{said}"
+        );
         said
     }
 }
@@ -342,7 +489,11 @@ impl Drop for Node {
 /// Fills the file system of `place` to the last byte.
 pub fn fill(place: &Path) {
     let name = place.join("filler");
-    let mut filler = fs::File::options().create(true).append(true).open(name).expect("create");
+    let mut filler = fs::File::options()
+        .create(true)
+        .append(true)
+        .open(name)
+        .expect("create");
     let mut block = vec![7; 1 << 20];
     while !block.is_empty() {
         if std::io::Write::write_all(&mut filler, &block).is_err() {

@@ -81,12 +81,20 @@ impl Default for Setup {
 
 /// Name of module `number`.
 pub fn name(number: usize) -> String {
-    if number == 0 { MODULE.to_owned() } else { format!("{MODULE}{number}") }
+    if number == 0 {
+        MODULE.to_owned()
+    } else {
+        format!("{MODULE}{number}")
+    }
 }
 
 /// What module `number` replicates; several modules have theirs in the first directory of all.
 pub fn directories(setup: &Setup, data: &[PathBuf], number: usize) -> Vec<PathBuf> {
-    if setup.modules == 1 { data.to_vec() } else { vec![data[0].join(name(number))] }
+    if setup.modules == 1 {
+        data.to_vec()
+    } else {
+        vec![data[0].join(name(number))]
+    }
 }
 
 /// Where its application listens.
@@ -122,19 +130,29 @@ pub fn write(setup: &Setup, places: &Places) {
     for number in 0..setup.modules {
         write_module(setup, places, number);
     }
-    fs::write(places.config.join("cluster.toml"), cluster(setup, places)).expect("write cluster.toml");
+    fs::write(places.config.join("cluster.toml"), cluster(setup, places))
+        .expect("write cluster.toml");
 }
 
 fn write_module(setup: &Setup, places: &Places, number: usize) {
     let module = places.config.join("modules").join(name(number));
     fs::create_dir_all(&module).expect("create the module's folder");
-    fs::write(module.join("module.toml"), module_toml(setup, places, number)).expect("write module.toml");
-    let script = format!("#!/bin/sh\n[ ! -e {}/$UNDERSTUDY_NODE.sick ]\n", places.sick.display());
+    fs::write(
+        module.join("module.toml"),
+        module_toml(setup, places, number),
+    )
+    .expect("write module.toml");
+    let script = format!(
+        "#!/bin/sh\n[ ! -e {}/$UNDERSTUDY_NODE.sick ]\n",
+        places.sick.display()
+    );
     executable(&module.join("well"), &script);
     let sick = places.sick.display();
     executable(
         &module.join("move"),
-        &format!("#!/bin/sh\necho \"$UNDERSTUDY_NODE $1 $2\" >> {sick}/moves\n[ ! -e {sick}/$UNDERSTUDY_NODE.stuck ]\n"),
+        &format!(
+            "#!/bin/sh\necho \"$UNDERSTUDY_NODE $1 $2\" >> {sick}/moves\n[ ! -e {sick}/$UNDERSTUDY_NODE.stuck ]\n"
+        ),
     );
 }
 
@@ -144,50 +162,91 @@ fn executable(path: &Path, script: &str) {
 }
 
 fn cluster(setup: &Setup, places: &Places) -> String {
-    let mut text = format!("schema = 1\nname = \"lab\"\nkey_file = \"{}\"\nprofile = \"{}\"\n", places.keys[0].display(), setup.profile);
+    let mut text = format!(
+        "schema = 1\nname = \"lab\"\nkey_file = \"{}\"\nprofile = \"{}\"\n",
+        places.keys[0].display(),
+        setup.profile
+    );
     for (number, name) in ["a", "b"].iter().enumerate() {
-        let addresses: Vec<String> = places.networks.iter().map(|network| format!("\"{}\"", network[number])).collect();
-        text += &format!("\n[[node]]\nname = \"{name}\"\naddresses = [{}]\n", addresses.join(", "));
+        let addresses: Vec<String> = places
+            .networks
+            .iter()
+            .map(|network| format!("\"{}\"", network[number]))
+            .collect();
+        text += &format!(
+            "\n[[node]]\nname = \"{name}\"\naddresses = [{}]\n",
+            addresses.join(", ")
+        );
     }
     if setup.tiebreaker {
-        text += &format!("\n[quorum]\nkind = \"tiebreaker\"\naddress = \"{}\"\n", places.hub);
+        text += &format!(
+            "\n[quorum]\nkind = \"tiebreaker\"\naddress = \"{}\"\n",
+            places.hub
+        );
     }
     if !setup.times.is_empty() {
         text += &format!("\n[times]\n{}\n", setup.times);
     }
     if setup.witness {
-        text += &if setup.etcd { etcd(places.hub) } else { quorum(places.hub, places.keys[1]) };
+        text += &if setup.etcd {
+            etcd(places.hub)
+        } else {
+            quorum(places.hub, places.keys[1])
+        };
     }
     text
 }
 
 /// The words about the witness on the hub.
 pub fn quorum(hub: Ipv4Addr, key: &Path) -> String {
-    format!("\n[quorum]\nkind = \"witness\"\naddress = \"{hub}:7409\"\nkey_file = \"{}\"\n", key.display())
+    format!(
+        "\n[quorum]\nkind = \"witness\"\naddress = \"{hub}:7409\"\nkey_file = \"{}\"\n",
+        key.display()
+    )
 }
 
 fn etcd(hub: Ipv4Addr) -> String {
-    let members: Vec<String> = endpoints(hub, MEMBERS).iter().map(|member| format!("\"{member}\"")).collect();
-    format!("\n[quorum]\nkind = \"etcd\"\nendpoints = [{}]\n", members.join(", "))
+    let members: Vec<String> = endpoints(hub, MEMBERS)
+        .iter()
+        .map(|member| format!("\"{member}\""))
+        .collect();
+    format!(
+        "\n[quorum]\nkind = \"etcd\"\nendpoints = [{}]\n",
+        members.join(", ")
+    )
 }
 
 fn module_toml(setup: &Setup, places: &Places, number: usize) -> String {
     let data = directories(setup, places.data, number);
-    let data: Vec<String> = data.iter().map(|place| format!("\"{}\"", place.display())).collect();
-    let rate = setup.resync_max_rate.map(|rate| format!("resync_max_rate = \"{rate}\"\n")).unwrap_or_default();
-    let mut text = format!("schema = 1\nkind = \"mirror\"\nnodes = [\"a\", \"b\"]\nack = \"{}\"\n{rate}", setup.ack);
+    let data: Vec<String> = data
+        .iter()
+        .map(|place| format!("\"{}\"", place.display()))
+        .collect();
+    let rate = setup
+        .resync_max_rate
+        .map(|rate| format!("resync_max_rate = \"{rate}\"\n"))
+        .unwrap_or_default();
+    let mut text = format!(
+        "schema = 1\nkind = \"mirror\"\nnodes = [\"a\", \"b\"]\nack = \"{}\"\n{rate}",
+        setup.ack
+    );
     if setup.io_uring {
         text += "fuse_transport = \"io_uring\"\n";
     }
     if setup.failback {
         text += "preferred_node = \"a\"\nfailback = true\n";
     }
-    data.iter().for_each(|place| text += &format!("\n[[replicate]]\ndirectory = {place}\n"));
+    data.iter()
+        .for_each(|place| text += &format!("\n[[replicate]]\ndirectory = {place}\n"));
     text += &format!(
         "\n[[virtual_ip]]\naddress = \"{}/24\"\n{}\n\
          [application]\nrun = [\"{}\", \"till\", \"0.0.0.0:{}\", {}]\nmax_restarts = {}\n",
         address(places.address, number),
-        if setup.scripted { "script = \"move\"\n" } else { "" },
+        if setup.scripted {
+            "script = \"move\"\n"
+        } else {
+            ""
+        },
         hand().display(),
         port(number),
         data.join(", "),

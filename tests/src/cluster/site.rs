@@ -74,7 +74,10 @@ const NAMES: [&str; 2] = ["a", "b"];
 impl Site {
     /// Hosts, networks and configuration; the witness runs if there is one, daemons do not.
     pub fn prepare(lab: &Arc<Lab>, setup: Setup) -> Site {
-        let data = ["data", SECOND, "third"][..setup.directories].iter().map(|name| lab.dir.join(name)).collect();
+        let data = ["data", SECOND, "third"][..setup.directories]
+            .iter()
+            .map(|name| lab.dir.join(name))
+            .collect();
         let site = Site::with(lab, setup, data, Box::new(|_| ()));
         site.nodes.iter().for_each(|node| site.configure(node));
         site
@@ -91,9 +94,13 @@ impl Site {
     fn with(lab: &Arc<Lab>, setup: Setup, data: Vec<PathBuf>, on_boot: Boot) -> Site {
         let hub = lab.host("hub");
         let hosts = NAMES.map(|name| lab.host(name));
-        let networks: Vec<Network> = (0..setup.networks).map(|place| network(lab, &hub, &hosts, place)).collect();
+        let networks: Vec<Network> = (0..setup.networks)
+            .map(|place| network(lab, &hub, &hosts, place))
+            .collect();
         let keys = ["cluster", "witness"].map(|name| make_key(&lab.dir.join(name), 1));
-        data.iter().for_each(|place| fs::create_dir_all(place).expect("create the directory that hosts mount theirs on"));
+        data.iter().for_each(|place| {
+            fs::create_dir_all(place).expect("create the directory that hosts mount theirs on")
+        });
         let mut number = 0;
         let nodes = hosts.map(|host| {
             number += 1;
@@ -107,7 +114,20 @@ impl Site {
             node
         });
         let (lab, witness, made) = (lab.clone(), None, false);
-        let mut site = Site { setup, hub, nodes, lab, networks, keys, data, witness, on_boot, made, patience: SOON, etcd: None };
+        let mut site = Site {
+            setup,
+            hub,
+            nodes,
+            lab,
+            networks,
+            keys,
+            data,
+            witness,
+            on_boot,
+            made,
+            patience: SOON,
+            etcd: None,
+        };
         if site.setup.witness {
             let folder = site.hub.dir.join("keys");
             fs::create_dir_all(&folder).expect("create the witness' keys");
@@ -134,7 +154,11 @@ impl Site {
     }
 
     fn configure(&self, node: &Node) {
-        let addresses: Vec<[Ipv4Addr; 2]> = self.networks.iter().map(|network| [network.address(1), network.address(2)]).collect();
+        let addresses: Vec<[Ipv4Addr; 2]> = self
+            .networks
+            .iter()
+            .map(|network| [network.address(1), network.address(2)])
+            .collect();
         node.configure(
             &self.setup,
             &Places {
@@ -154,20 +178,36 @@ impl Site {
     pub fn make(&mut self, template: &str, settings: &[String]) {
         let [first, second] = &self.nodes;
         let configs = [first, second].map(|node| node.host.dir.join("config"));
-        configs.iter().for_each(|config| fs::remove_dir_all(config).expect("make room for what `init` makes"));
-        first.operate(["init", "--name", "demo", "--node", &format!("{}={}", first.name, self.address(1))]);
+        configs.iter().for_each(|config| {
+            fs::remove_dir_all(config).expect("make room for what `init` makes")
+        });
+        first.operate([
+            "init",
+            "--name",
+            "demo",
+            "--node",
+            &format!("{}={}", first.name, self.address(1)),
+        ]);
         if self.setup.witness {
             let file = configs[0].join("cluster.toml");
             fs::copy(&self.keys[1], configs[0].join("witness.key")).expect("copy a key");
             let quorum = quorum(self.address(9), Path::new("witness.key"));
-            fs::write(&file, fs::read_to_string(&file).expect("read a file") + &quorum).expect("write a file");
+            fs::write(
+                &file,
+                fs::read_to_string(&file).expect("read a file") + &quorum,
+            )
+            .expect("write a file");
         }
         let invitation = first.invite(&[]);
         second.join(&invitation);
         invitation.end();
         self.nodes.iter_mut().for_each(Node::start_daemon);
-        let mut words: Vec<String> = ["module", "create", MODULE, "--from", template].map(str::to_owned).to_vec();
-        settings.iter().for_each(|setting| words.extend(["--set".to_owned(), setting.clone()]));
+        let mut words: Vec<String> = ["module", "create", MODULE, "--from", template]
+            .map(str::to_owned)
+            .to_vec();
+        settings
+            .iter()
+            .for_each(|setting| words.extend(["--set".to_owned(), setting.clone()]));
         self.nodes[0].operate(words);
         self.nodes[0].operate(["config", "push"]);
         self.nodes[0].operate(["config", "check"]);
@@ -195,14 +235,23 @@ impl Site {
         if self.setup.etcd {
             match &mut self.etcd {
                 Some(etcd) => etcd.run_all(&self.hub),
-                None => self.etcd = Some(Etcd::start(&self.hub, self.networks[0].address(9), MEMBERS, None)),
+                None => {
+                    self.etcd = Some(Etcd::start(
+                        &self.hub,
+                        self.networks[0].address(9),
+                        MEMBERS,
+                        None,
+                    ))
+                }
             }
             return;
         }
         let listen = format!("{}:7409", self.networks[0].address(9));
         let folder = self.hub.dir.join("keys");
         // The verb's first word is its directory everywhere else.
-        let start = Start::plain(&self.hub, "witness").args(["--listen", &listen, "--keys"]).args([&folder]);
+        let start = Start::plain(&self.hub, "witness")
+            .args(["--listen", &listen, "--keys"])
+            .args([&folder]);
         let witness = start.spawn();
         witness.wait_ready();
         self.witness = Some(witness);
@@ -221,53 +270,91 @@ impl Site {
         self.nodes[leader].wait_phase("Prim", self.patience);
         self.nodes[1 - leader].wait_phase("Second", self.patience);
         // The one knows of the other, so that it could hand over.
-        self.nodes[leader].wait("able to fail over", self.patience, |shown| shown["can_fail_over"]["now"] == true);
+        self.nodes[leader].wait("able to fail over", self.patience, |shown| {
+            shown["can_fail_over"]["now"] == true
+        });
     }
 
     /// Waits until one of the nodes serves in sync; which.
     pub fn wait_leader(&self) -> usize {
         let leads = || (0..2).find(|&which| self.nodes[which].shown()["phase"] == "Prim");
-        wait_for(SOON, leads).unwrap_or_else(|| panic!("nobody serves in sync: {:#}, {:#}", self.nodes[0].shown(), self.nodes[1].shown()))
+        wait_for(SOON, leads).unwrap_or_else(|| {
+            panic!(
+                "nobody serves in sync: {:#}, {:#}",
+                self.nodes[0].shown(),
+                self.nodes[1].shown()
+            )
+        })
     }
 
     /// Clients on the hub, through the virtual address.
     pub fn clients(&self, name: &str) -> Clients {
         let address = SocketAddr::from((self.virtual_address(), PORT));
-        Clients::start(self.hub.first_process(), address, THREADS, crate::rng::seed(name))
+        Clients::start(
+            self.hub.first_process(),
+            address,
+            THREADS,
+            crate::rng::seed(name),
+        )
     }
 
     /// Judges the virtual address from now on.
     pub fn watch(&self) -> Watch {
-        Watch::start(self.virtual_address(), [0, 1].map(|which| self.nodes[which].host.first_process()))
+        Watch::start(
+            self.virtual_address(),
+            [0, 1].map(|which| self.nodes[which].host.first_process()),
+        )
     }
 
     /// Network `place` between the nodes is cut or mended; both still reach the hub.
     pub fn cut_between(&self, place: usize, cut: bool) {
         for port in self.networks[place].ports {
             let isolated = if cut { "on" } else { "off" };
-            self.hub.run(["ip", "link", "set", &nic(port), "type", "bridge_slave", "isolated", isolated]);
+            self.hub.run([
+                "ip",
+                "link",
+                "set",
+                &nic(port),
+                "type",
+                "bridge_slave",
+                "isolated",
+                isolated,
+            ]);
         }
     }
 
     /// Node `which` hears nothing of network `place`, and is still heard; or hears again.
     pub fn deafen(&self, which: usize, place: usize, deaf: bool) {
         let (host, number) = (&self.nodes[which].host, self.networks[place].nics[which]);
-        if deaf { host.deafen(number) } else { host.undeafen(number) }
+        if deaf {
+            host.deafen(number)
+        } else {
+            host.undeafen(number)
+        }
     }
 
     /// The plug of node `which` on every network, at the hub.
     pub fn plug(&self, which: usize, up: bool) {
-        let words: Vec<String> = self.networks.iter().map(|network| nic(network.ports[which])).collect();
+        let words: Vec<String> = self
+            .networks
+            .iter()
+            .map(|network| nic(network.ports[which]))
+            .collect();
         for name in words {
-            self.hub.run(["ip", "link", "set", &name, if up { "up" } else { "down" }]);
+            self.hub
+                .run(["ip", "link", "set", &name, if up { "up" } else { "down" }]);
         }
     }
 
     /// Node `which` hears the other one over every network.
     pub fn networks_up(&self, which: usize) -> bool {
-        let Ok(status) = self.nodes[which].ask("status", &json!({})) else { return false };
+        let Ok(status) = self.nodes[which].ask("status", &json!({})) else {
+            return false;
+        };
         let peer = &status["nodes"][1 - which]["networks"];
-        peer.as_array().is_some_and(|networks| networks.len() == self.networks.len() && networks.iter().all(|one| one["state"] == "up"))
+        peer.as_array().is_some_and(|networks| {
+            networks.len() == self.networks.len() && networks.iter().all(|one| one["state"] == "up")
+        })
     }
 
     /// Node `which` is gone: links and processes at once.
@@ -293,7 +380,8 @@ impl Site {
 
     /// The disk of node `which`, which is off, is taken out; the next boot finds an empty one.
     pub fn take_disk(&self, which: usize, label: &str) {
-        fs::rename(&self.nodes[which].host.dir, self.disk(which, label)).expect("take the disk out");
+        fs::rename(&self.nodes[which].host.dir, self.disk(which, label))
+            .expect("take the disk out");
     }
 
     /// That disk is put into node `which`, which is off and has none.
@@ -302,7 +390,10 @@ impl Site {
     }
 
     fn disk(&self, which: usize, label: &str) -> PathBuf {
-        self.nodes[which].host.dir.with_file_name(format!("{}-{label}", NAMES[which]))
+        self.nodes[which]
+            .host
+            .dir
+            .with_file_name(format!("{}-{label}", NAMES[which]))
     }
 
     /// Node `which` gets the other one's `cluster.toml`.
@@ -345,7 +436,9 @@ impl Site {
     /// Stops the module on both nodes.
     pub fn stop_everywhere(&self) {
         self.nodes[0].order("stop", json!({}));
-        self.nodes.iter().for_each(|node| drop(node.wait_state("STOP", self.patience)));
+        self.nodes
+            .iter()
+            .for_each(|node| drop(node.wait_state("STOP", self.patience)));
     }
 
     /// Both trees are equal, as they are on the disks.
@@ -355,20 +448,57 @@ impl Site {
 
     /// The same but for that, and for what the module excludes: names that begin with one of these.
     pub fn must_be_equal_but(&self, excluded: &[&str], ignore: &Ignore) {
-        for (one, other) in self.nodes[0].all_bare().iter().zip(&self.nodes[1].all_bare()) {
+        for (one, other) in self.nodes[0]
+            .all_bare()
+            .iter()
+            .zip(&self.nodes[1].all_bare())
+        {
             let mut found = differences(one, other, ignore);
             found.retain(|line| !excluded.iter().any(|name| line.starts_with(name)));
-            assert!(found.is_empty(), "the nodes' directories differ:\n{}", found.join("\n"));
+            assert!(
+                found.is_empty(),
+                "the nodes' directories differ:\n{}",
+                found.join("\n")
+            );
         }
     }
 }
 
 fn network(lab: &Arc<Lab>, hub: &Host, hosts: &[Host; 2], place: usize) -> Network {
     let bridge = format!("br{place}");
-    hub.run(["ip", "link", "add", &bridge, "type", "bridge", "forward_delay", "0"]);
-    let mut network = Network { number: new_network(), bridge, ports: [0; 2], nics: [0; 2] };
-    hub.run(["ip", "address", "add", &format!("{}/24", network.address(9)), "dev", &network.bridge]);
-    hub.run(["ip", "link", "set", &network.bridge, "address", &ethernet(&network, 9), "up"]);
+    hub.run([
+        "ip",
+        "link",
+        "add",
+        &bridge,
+        "type",
+        "bridge",
+        "forward_delay",
+        "0",
+    ]);
+    let mut network = Network {
+        number: new_network(),
+        bridge,
+        ports: [0; 2],
+        nics: [0; 2],
+    };
+    hub.run([
+        "ip",
+        "address",
+        "add",
+        &format!("{}/24", network.address(9)),
+        "dev",
+        &network.bridge,
+    ]);
+    hub.run([
+        "ip",
+        "link",
+        "set",
+        &network.bridge,
+        "address",
+        &ethernet(&network, 9),
+        "up",
+    ]);
     for (which, host) in hosts.iter().enumerate() {
         attach(lab, hub, host, &mut network, which);
     }
@@ -378,9 +508,32 @@ fn network(lab: &Arc<Lab>, hub: &Host, hosts: &[Host; 2], place: usize) -> Netwo
 fn attach(lab: &Arc<Lab>, hub: &Host, host: &Host, network: &mut Network, which: usize) {
     let [port, own] = lab.cable(hub, host);
     (network.ports[which], network.nics[which]) = (port, own);
-    hub.run(["ip", "link", "set", &nic(port), "master", &network.bridge, "up"]);
-    host.run(["ip", "address", "add", &format!("{}/24", network.address(which as u8 + 1)), "dev", &nic(own)]);
-    host.run(["ip", "link", "set", &nic(own), "address", &ethernet(network, which as u8 + 1), "up"]);
+    hub.run([
+        "ip",
+        "link",
+        "set",
+        &nic(port),
+        "master",
+        &network.bridge,
+        "up",
+    ]);
+    host.run([
+        "ip",
+        "address",
+        "add",
+        &format!("{}/24", network.address(which as u8 + 1)),
+        "dev",
+        &nic(own),
+    ]);
+    host.run([
+        "ip",
+        "link",
+        "set",
+        &nic(own),
+        "address",
+        &ethernet(network, which as u8 + 1),
+        "up",
+    ]);
 }
 
 /// The same after each boot, as a real machine's. With a new one, and a bridge that takes its own from its ports, a node and the witness

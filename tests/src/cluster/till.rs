@@ -27,19 +27,30 @@ struct Till {
 /// Which of the module's directories a register is in: of several, slots in the first and all else in the last, so that most
 /// orders depend on one in the other directory.
 pub fn root_of(roots: &[PathBuf], register: Register) -> &Path {
-    let place = if matches!(register, Register::Slot(..)) { 0 } else { roots.len() - 1 };
+    let place = if matches!(register, Register::Slot(..)) {
+        0
+    } else {
+        roots.len() - 1
+    };
     &roots[place]
 }
 
 /// What every register shows, as [`crate::ledger::read_all`] does of one directory.
 pub fn read_all(roots: &[PathBuf], threads: usize) -> Vec<(Register, Seen)> {
-    registers(threads).into_iter().map(|register| (register, read_one(root_of(roots, register), register))).collect()
+    registers(threads)
+        .into_iter()
+        .map(|register| (register, read_one(root_of(roots, register), register)))
+        .collect()
 }
 
 /// Serves until the process is ended.
 pub fn serve(roots: &[&str], address: &str) {
     let node = std::env::var("UNDERSTUDY_NODE").unwrap_or_default();
-    let till = Arc::new(Till { roots: roots.iter().map(PathBuf::from).collect(), node, latest: Mutex::default() });
+    let till = Arc::new(Till {
+        roots: roots.iter().map(PathBuf::from).collect(),
+        node,
+        latest: Mutex::default(),
+    });
     let listener = TcpListener::bind(address).expect("listen for clients");
     for client in listener.incoming().flatten() {
         let till = till.clone();
@@ -74,12 +85,19 @@ impl Order {
             Register::Name(t, n) if self.removes => ("unlink", t, n),
             Register::Name(t, n) => ("name", t, n),
         };
-        format!("{} {kind} {thread} {number} {} {}\n", self.number, self.version, u8::from(self.sync))
+        format!(
+            "{} {kind} {thread} {number} {} {}\n",
+            self.number,
+            self.version,
+            u8::from(self.sync)
+        )
     }
 
     fn parse(line: &str) -> Option<Order> {
         let words: Vec<&str> = line.split_whitespace().collect();
-        let [order, kind, thread, number, version, sync] = words[..] else { return None };
+        let [order, kind, thread, number, version, sync] = words[..] else {
+            return None;
+        };
         let (t, n) = (thread.parse().ok()?, number.parse().ok()?);
         let register = match kind {
             "slot" => Register::Slot(t, n),
@@ -88,7 +106,13 @@ impl Order {
             _ => return None,
         };
         let removes = kind == "unlink";
-        Some(Order { number: order.parse().ok()?, register, version: version.parse().ok()?, removes, sync: sync == "1" })
+        Some(Order {
+            number: order.parse().ok()?,
+            register,
+            version: version.parse().ok()?,
+            removes,
+            sync: sync == "1",
+        })
     }
 
     fn thread(&self) -> usize {
@@ -105,7 +129,10 @@ impl Till {
         for line in BufReader::new(client).lines() {
             let line = line?;
             let answer = match Order::parse(&line) {
-                Some(order) => self.carry_out(&order).map_or_else(|why| format!("no {why}\n"), |()| format!("ok {}\n", self.node)),
+                Some(order) => self.carry_out(&order).map_or_else(
+                    |why| format!("no {why}\n"),
+                    |()| format!("ok {}\n", self.node),
+                ),
                 None => format!("no sense in {line}\n"),
             };
             answers.write_all(answer.as_bytes())?;
@@ -114,7 +141,13 @@ impl Till {
     }
 
     fn carry_out(&self, order: &Order) -> io::Result<()> {
-        let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner).entry(order.thread()).or_default().clone();
+        let latest = self
+            .latest
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .entry(order.thread())
+            .or_default()
+            .clone();
         let mut latest = latest.lock().unwrap_or_else(PoisonError::into_inner);
         if order.number < *latest {
             return Err(io::Error::other("older than what was done"));
@@ -142,7 +175,11 @@ fn perform(root: &Path, order: &Order) -> io::Result<()> {
             return fs::rename(&temporary, &name);
         }
     };
-    let file = OpenOptions::new().create(true).truncate(false).write(true).open(&name)?;
+    let file = OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .open(&name)?;
     file.write_all_at(&encode(register, version, size), at as u64)?;
     if order.sync { file.sync_data() } else { Ok(()) }
 }

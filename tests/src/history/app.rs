@@ -13,7 +13,13 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-const SHAPE: Shape = Shape { outer: 3, inner: 3, files: 6, big: 4 << 20, allocate: false };
+const SHAPE: Shape = Shape {
+    outer: 3,
+    inner: 3,
+    files: 6,
+    big: 4 << 20,
+    allocate: false,
+};
 const REGISTERS: usize = 6;
 const BODY: usize = 4096;
 
@@ -43,7 +49,15 @@ pub struct App {
 
 impl App {
     pub fn new(shadow: PathBuf, rng: Rng) -> App {
-        App { root: PathBuf::new(), shadow, tree: 0, actors: None, registers: Default::default(), rng, storm: None }
+        App {
+            root: PathBuf::new(),
+            shadow,
+            tree: 0,
+            actors: None,
+            registers: Default::default(),
+            rng,
+            storm: None,
+        }
     }
 
     /// The directory is mounted here from now on.
@@ -84,7 +98,9 @@ impl App {
             if self.rng.one_in(8) {
                 self.write_register()?;
             }
-            let Some([actor, shadow]) = &mut self.actors else { continue };
+            let Some([actor, shadow]) = &mut self.actors else {
+                continue;
+            };
             let (kind, here) = actor.try_act();
             if let Err(why) = here.as_ref()
                 && is_never(why)
@@ -95,8 +111,13 @@ impl App {
             let (_, there) = shadow.try_act();
             // Which of several errors is `model`'s business.
             if here.is_ok() != there.is_ok() {
-                let (path, found) = (actor.last().display().to_string(), self.missing_acknowledged(&self.root));
-                panic!("change {kind} at {path}: {here:?} on the mount, {there:?} on the plain directory; they differ in {found:#?}");
+                let (path, found) = (
+                    actor.last().display().to_string(),
+                    self.missing_acknowledged(&self.root),
+                );
+                panic!(
+                    "change {kind} at {path}: {here:?} on the mount, {there:?} on the plain directory; they differ in {found:#?}"
+                );
             }
         }
         Ok(())
@@ -111,7 +132,11 @@ impl App {
         (self.registers[n].last, self.registers[n].high) = (version, version);
         if self.rng.one_in(3) {
             let new = path.with_extension("new");
-            let file = OpenOptions::new().write(true).create(true).truncate(true).open(&new)?;
+            let file = OpenOptions::new()
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .open(&new)?;
             file.write_all_at(&body, 0)?;
             file.sync_all()?;
             fs::rename(&new, &path)?;
@@ -119,7 +144,11 @@ impl App {
             File::open(path.parent().expect("it has one"))?.sync_all()?;
         } else {
             let fresh = !path.exists();
-            let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path)?;
+            let file = OpenOptions::new()
+                .write(true)
+                .create(true)
+                .truncate(false)
+                .open(&path)?;
             file.write_all_at(&body, 0)?;
             self.registers[n].acknowledged = version;
             if self.rng.one_in(4) {
@@ -144,7 +173,10 @@ impl App {
         }
         let workers = (0..threads)
             .map(|_| {
-                let (stop, mut actor) = (stop.clone(), Actor::new(root.clone(), SHAPE, Rng::new(self.rng.number())));
+                let (stop, mut actor) = (
+                    stop.clone(),
+                    Actor::new(root.clone(), SHAPE, Rng::new(self.rng.number())),
+                );
                 std::thread::spawn(move || {
                     while !stop.load(Relaxed) {
                         if let (_, Err(why)) = actor.try_act()
@@ -184,7 +216,10 @@ impl App {
         for (n, register) in self.registers.iter().enumerate() {
             let seen = read_register(root, n)?;
             if !seen.is_some_and(|version| (register.flushed..=register.high).contains(&version)) {
-                missing.push(format!("register {n} is at {seen:?}, flushed {}, written {}", register.flushed, register.high));
+                missing.push(format!(
+                    "register {n} is at {seen:?}, flushed {}, written {}",
+                    register.flushed, register.high
+                ));
             }
         }
         Ok(missing)
@@ -200,8 +235,13 @@ impl App {
         let mut missing = Vec::new();
         for (n, register) in registers.iter().enumerate() {
             let seen = read_register(root, n).unwrap_or_else(|why| panic!("register {n}: {why}"));
-            if !seen.is_some_and(|version| (register.acknowledged..=register.high).contains(&version)) {
-                missing.push(format!("register {n} is at {seen:?}, acknowledged {}", register.acknowledged));
+            if !seen
+                .is_some_and(|version| (register.acknowledged..=register.high).contains(&version))
+            {
+                missing.push(format!(
+                    "register {n} is at {seen:?}, acknowledged {}",
+                    register.acknowledged
+                ));
             }
         }
         missing
@@ -212,8 +252,15 @@ impl App {
         let mut missing = App::missing_registers(&self.registers, root);
         if self.is_certain() {
             let name = format!("calm{}", self.tree);
-            let ignore = Ignore { mtime: true, holes: true };
-            missing.extend(differences(&self.shadow.join(&name), &root.join(&name), &ignore));
+            let ignore = Ignore {
+                mtime: true,
+                holes: true,
+            };
+            missing.extend(differences(
+                &self.shadow.join(&name),
+                &root.join(&name),
+                &ignore,
+            ));
         }
         missing
     }
@@ -224,7 +271,12 @@ impl App {
         for n in 0..REGISTERS {
             let version = read_register(root, n)?.unwrap_or(0);
             let last = self.registers[n].last;
-            self.registers[n] = Register { last, high: version, acknowledged: version, flushed: 0 };
+            self.registers[n] = Register {
+                last,
+                high: version,
+                acknowledged: version,
+                flushed: 0,
+            };
         }
         Ok(())
     }
@@ -236,8 +288,12 @@ fn furnish(root: &Path, seed: u64) -> io::Result<()> {
     let grown = std::panic::catch_unwind(|| {
         grow(root, SHAPE, seed);
         // No zeros that are data: where a hole takes their place nothing differs but the allocation.
-        let big = OpenOptions::new().write(true).open(root.join("big")).expect("it was made");
-        big.write_all_at(&vec![1; 1 << 20], SHAPE.big / 2).expect("write");
+        let big = OpenOptions::new()
+            .write(true)
+            .open(root.join("big"))
+            .expect("it was made");
+        big.write_all_at(&vec![1; 1 << 20], SHAPE.big / 2)
+            .expect("write");
     });
     grown.map_err(|_| io::Error::from(io::ErrorKind::NotConnected))
 }
@@ -264,6 +320,11 @@ fn read_register(root: &Path, register: usize) -> io::Result<Option<u64>> {
 }
 
 fn decode(register: usize, body: &[u8]) -> Option<u64> {
-    let version: u64 = std::str::from_utf8(body).ok()?.split_whitespace().nth(3)?.parse().ok()?;
+    let version: u64 = std::str::from_utf8(body)
+        .ok()?
+        .split_whitespace()
+        .nth(3)?
+        .parse()
+        .ok()?;
     (encode(register, version) == body).then_some(version)
 }

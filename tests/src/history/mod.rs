@@ -28,7 +28,11 @@ pub struct Faults {
 
 /// How many histories one test plays: `UNDERSTUDY_SOAK=N` plays N times as many.
 pub fn count(usual: u64) -> u64 {
-    usual * std::env::var("UNDERSTUDY_SOAK").ok().and_then(|n| n.parse().ok()).unwrap_or(1)
+    usual
+        * std::env::var("UNDERSTUDY_SOAK")
+            .ok()
+            .and_then(|n| n.parse().ok())
+            .unwrap_or(1)
 }
 
 /// Time for `count` histories.

@@ -38,7 +38,18 @@ impl Node {
     pub fn new(host: Host, disk: Disk, address: SocketAddr, key: &Path) -> Node {
         let dir = disk.at().join("data");
         host.run([Path::new("mkdir"), &dir]);
-        Node { host, disk, dir, address, engine: None, held: Held::Unknown, flushed: false, cut: false, boots: 1, key: key.to_owned() }
+        Node {
+            host,
+            disk,
+            dir,
+            address,
+            engine: None,
+            held: Held::Unknown,
+            flushed: false,
+            cut: false,
+            boots: 1,
+            key: key.to_owned(),
+        }
     }
 
     /// The replicated directory, as the test process reaches it.
@@ -48,8 +59,12 @@ impl Node {
 
     fn start(&self, verb: &str) -> Start {
         let boot = format!("{}-boot-{}", self.host.name, self.boots);
-        let start = Start::new(&self.host, verb, &self.dir).args(["--name", "pair"]).args([Path::new("--key"), &self.key]);
-        start.env("UNDERSTUDY_TEST_BOOT_ID", &boot).env("RUST_LOG", "info")
+        let start = Start::new(&self.host, verb, &self.dir)
+            .args(["--name", "pair"])
+            .args([Path::new("--key"), &self.key]);
+        start
+            .env("UNDERSTUDY_TEST_BOOT_ID", &boot)
+            .env("RUST_LOG", "info")
     }
 
     /// Runs it as the primary that sends to `peer`.
@@ -59,7 +74,8 @@ impl Node {
 
     /// Runs it as the secondary.
     pub fn receive(&self) -> Start {
-        self.start("receive").args(["--listen", &self.address.to_string()])
+        self.start("receive")
+            .args(["--listen", &self.address.to_string()])
     }
 
     pub fn engine(&self) -> &Engine {
@@ -107,10 +123,25 @@ impl Node {
                 return None;
             }
             let status = engine.wait_exit(Duration::ZERO);
-            let words = engine.stderr().lines().last().unwrap_or_default().to_owned();
-            Some(if status.code() == Some(3) { Started::Refused(words) } else { Started::Died })
+            let words = engine
+                .stderr()
+                .lines()
+                .last()
+                .unwrap_or_default()
+                .to_owned();
+            Some(if status.code() == Some(3) {
+                Started::Refused(words)
+            } else {
+                Started::Died
+            })
         });
-        let started = started.unwrap_or_else(|| panic!("{}: neither ready nor refused: {}", self.host.name, engine.stderr()));
+        let started = started.unwrap_or_else(|| {
+            panic!(
+                "{}: neither ready nor refused: {}",
+                self.host.name,
+                engine.stderr()
+            )
+        });
         if started != Started::Ready {
             self.kill();
         }
@@ -119,10 +150,20 @@ impl Node {
 
     /// `understudy sync`: how many nodes have everything flushed.
     pub fn sync(&mut self) -> u64 {
-        let output = command(&self.host).args(["sync", "pair", "--json", "--timeout", "60s"]).output().expect("run nsenter");
-        assert!(output.status.success(), "sync: {}", String::from_utf8_lossy(&output.stderr));
-        let said: serde_json::Value = serde_json::from_slice(&output.stdout).expect("sync --json is JSON");
-        said["nodes"].as_u64().unwrap_or_else(|| panic!("sync does not say on how many nodes: {said}"))
+        let output = command(&self.host)
+            .args(["sync", "pair", "--json", "--timeout", "60s"])
+            .output()
+            .expect("run nsenter");
+        assert!(
+            output.status.success(),
+            "sync: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        let said: serde_json::Value =
+            serde_json::from_slice(&output.stdout).expect("sync --json is JSON");
+        said["nodes"]
+            .as_u64()
+            .unwrap_or_else(|| panic!("sync does not say on how many nodes: {said}"))
     }
 }
 

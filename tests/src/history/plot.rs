@@ -60,13 +60,18 @@ impl History {
             let disk = Disk::new(&host, kind, DISK);
             nodes.push(Node::new(host, disk, address, &key));
         }
-        let nodes: [Node; 2] = nodes.try_into().unwrap_or_else(|_| unreachable!("two were made"));
+        let nodes: [Node; 2] = nodes
+            .try_into()
+            .unwrap_or_else(|_| unreachable!("two were made"));
         // Of the same kind, so that it answers with the same errors.
         let host = &nodes[0].host;
         let plain = host.view(&host.small_disk("plain", kind, DISK));
         let app = App::new(plain, Rng::new(rng.number()));
         // A resync compares bytes: where zeros that are data become a hole it leaves them. `resync_holes` has the case.
-        let ignore = Ignore { mtime: false, holes: true };
+        let ignore = Ignore {
+            mtime: false,
+            holes: true,
+        };
         let mut history = History {
             nodes,
             link,
@@ -95,8 +100,22 @@ impl History {
     }
 
     fn tell(&self, what: &str) {
-        let [a, b] = [0, 1].map(|n| format!("{:?}{}", self.nodes[n].held, if self.nodes[n].engine.is_some() { "+" } else { "-" }));
-        eprintln!("  {:6.1} {what} [lead {}, a {a}, b {b}]", self.began.elapsed().as_secs_f32(), ["a", "b"][self.lead]);
+        let [a, b] = [0, 1].map(|n| {
+            format!(
+                "{:?}{}",
+                self.nodes[n].held,
+                if self.nodes[n].engine.is_some() {
+                    "+"
+                } else {
+                    "-"
+                }
+            )
+        });
+        eprintln!(
+            "  {:6.1} {what} [lead {}, a {a}, b {b}]",
+            self.began.elapsed().as_secs_f32(),
+            ["a", "b"][self.lead]
+        );
     }
 
     /// One chapter: some work, some faults, and in the end a pair in sync whose trees are equal.
@@ -125,7 +144,11 @@ impl History {
             self.tell(&format!("the mount is gone: {why}"));
             let lead = self.lead;
             let ended = wait_for(PATIENCE, || (!self.nodes[lead].is_up()).then_some(()));
-            assert!(ended.is_some() && self.doomed[lead], "the mount failed: {why}; {}", self.nodes[lead].engine().stderr());
+            assert!(
+                ended.is_some() && self.doomed[lead],
+                "the mount failed: {why}; {}",
+                self.nodes[lead].engine().stderr()
+            );
             self.primary_is_gone();
         }
     }
@@ -143,7 +166,11 @@ impl History {
     fn notice_the_dead(&mut self) {
         for n in 0..2 {
             if self.nodes[n].engine.is_some() && !self.nodes[n].is_up() {
-                assert!(self.doomed[n], "node {n} died: {}", self.nodes[n].engine().stderr());
+                assert!(
+                    self.doomed[n],
+                    "node {n} died: {}",
+                    self.nodes[n].engine().stderr()
+                );
                 self.tell(&format!("{} died at its point", ["a", "b"][n]));
                 if n == self.lead {
                     self.primary_is_gone();
@@ -168,9 +195,15 @@ impl History {
             self.nodes[other].held = Held::Unknown;
             if self.synced {
                 let alone = wait_for(PATIENCE, || {
-                    (last_state(&self.nodes[lead]).is_none_or(|(state, _)| state != "PRIM") || !self.nodes[lead].is_up()).then_some(())
+                    (last_state(&self.nodes[lead]).is_none_or(|(state, _)| state != "PRIM")
+                        || !self.nodes[lead].is_up())
+                    .then_some(())
                 });
-                assert!(alone.is_some(), "the primary does not notice: {}", self.nodes[lead].engine().stderr());
+                assert!(
+                    alone.is_some(),
+                    "the primary does not notice: {}",
+                    self.nodes[lead].engine().stderr()
+                );
             }
         }
         self.synced = false;
@@ -308,11 +341,15 @@ impl History {
     /// The former primary serves again although nobody else is there.
     fn start_alone(&mut self) -> bool {
         let (lead, other) = (self.lead, self.other());
-        if self.nodes[lead].held == Held::Unknown || (self.nodes[lead].held, self.nodes[other].held) == (Held::Flushed, Held::All) {
+        if self.nodes[lead].held == Held::Unknown
+            || (self.nodes[lead].held, self.nodes[other].held) == (Held::Flushed, Held::All)
+        {
             return false;
         }
         self.tell("start the primary alone");
-        let start = self.nodes[lead].mount(self.nodes[other].address).args(["--alone"]);
+        let start = self.nodes[lead]
+            .mount(self.nodes[other].address)
+            .args(["--alone"]);
         let start = self.with_faults(lead, start, None);
         self.nodes[lead].engine = Some(start.spawn());
         let started = self.nodes[lead].wait_started();
@@ -330,7 +367,10 @@ impl History {
         if self.nodes[lead].held == Held::Flushed {
             let excused = FORMER_PRIMARY_MAY_LEAD && self.nodes[other].held == Held::All;
             let looked = self.app.missing_flushed(&root).and_then(|missing| {
-                assert!(missing.is_empty() || excused, "flushed and lost: {missing:#?}");
+                assert!(
+                    missing.is_empty() || excused,
+                    "flushed and lost: {missing:#?}"
+                );
                 self.app.accept(&root)
             });
             if let Err(why) = looked {
@@ -371,13 +411,22 @@ impl History {
         self.nodes.iter_mut().for_each(Node::kill);
         self.doomed = [false; 2];
         self.lead = winner;
-        let start = self.nodes[winner].mount(self.nodes[loser].address).args(["--alone"]);
+        let start = self.nodes[winner]
+            .mount(self.nodes[loser].address)
+            .args(["--alone"]);
         self.nodes[winner].engine = Some(start.spawn());
         let started = self.nodes[winner].wait_started();
-        assert_eq!(started, Started::Ready, "the cut off secondary does not start alone");
+        assert_eq!(
+            started,
+            Started::Ready,
+            "the cut off secondary does not start alone"
+        );
         let root = self.nodes[winner].view();
         let missing = App::missing_registers(&registers, &root);
-        assert!(missing.is_empty() || !certain, "acknowledged before the split and lost: {missing:#?}");
+        assert!(
+            missing.is_empty() || !certain,
+            "acknowledged before the split and lost: {missing:#?}"
+        );
         self.nodes[winner].held = Held::All;
         self.nodes[loser].held = Held::Unknown;
         self.mounted = true;
@@ -396,7 +445,12 @@ impl History {
             |said| matches!(said, Said::State { reason_code, .. } if reason_code == "diverged"),
         );
         self.nodes[loser].kill();
-        self.nodes[loser].engine = Some(self.nodes[loser].receive().args(["--discard-local"]).spawn());
+        self.nodes[loser].engine = Some(
+            self.nodes[loser]
+                .receive()
+                .args(["--discard-local"])
+                .spawn(),
+        );
         assert_eq!(self.nodes[loser].wait_started(), Started::Ready);
         assert!(self.wait_in_sync());
     }
@@ -423,7 +477,11 @@ impl History {
         self.nodes[lead].sync();
         let (mount, replica) = (self.nodes[lead].view(), self.nodes[other].view());
         let found = differences(&mount, &replica, &self.ignore);
-        assert!(found.is_empty(), "mount and replica differ:\n{}", found.join("\n"));
+        assert!(
+            found.is_empty(),
+            "mount and replica differ:\n{}",
+            found.join("\n")
+        );
         let missing = self.app.missing_acknowledged(&mount);
         assert!(missing.is_empty(), "acknowledged and lost: {missing:#?}");
         self.tell("equal");
@@ -442,7 +500,11 @@ impl History {
         let [a, b] = [self.lead, self.other()].map(|n| self.nodes[n].view());
         meddle(&b);
         let found = differences(&a, &b, &self.ignore);
-        assert!(found.is_empty(), "the bare directories differ:\n{}", found.join("\n"));
+        assert!(
+            found.is_empty(),
+            "the bare directories differ:\n{}",
+            found.join("\n")
+        );
         for root in [a, b] {
             let missing = self.app.missing_acknowledged(&root);
             assert!(missing.is_empty(), "acknowledged and lost: {missing:#?}");

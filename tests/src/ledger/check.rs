@@ -19,8 +19,15 @@ pub struct Verdict {
 impl Verdict {
     /// Fails the test unless nothing was found.
     pub fn must_be_clean(&self) {
-        let Verdict { acknowledged, lost, disorder } = self;
-        assert!(lost.is_empty() && disorder.is_empty(), "acknowledged {acknowledged}; lost {lost:#?}; disorder {disorder:#?}");
+        let Verdict {
+            acknowledged,
+            lost,
+            disorder,
+        } = self;
+        assert!(
+            lost.is_empty() && disorder.is_empty(),
+            "acknowledged {acknowledged}; lost {lost:#?}; disorder {disorder:#?}"
+        );
     }
 }
 
@@ -30,12 +37,17 @@ pub fn check_final(notes: &Notes, seen: &[(Register, Seen)]) -> Verdict {
     let mut verdict = check_order(notes, seen, Order::AtOnce);
     for &(register, what) in seen {
         let ops = ops_of(notes, register);
-        let last = ops.iter().rposition(|op| op.acknowledged != u64::MAX).map_or(0, |i| i + 1);
+        let last = ops
+            .iter()
+            .rposition(|op| op.acknowledged != u64::MAX)
+            .map_or(0, |i| i + 1);
         verdict.acknowledged += last as u64;
         if let Some((_, visible)) = visible(ops, what)
             && visible < last
         {
-            verdict.lost.push(format!("{register:?}: version {last} was acknowledged, {what:?} is there"));
+            verdict.lost.push(format!(
+                "{register:?}: version {last} was acknowledged, {what:?} is there"
+            ));
         }
     }
     verdict
@@ -45,10 +57,19 @@ pub fn check_final(notes: &Notes, seen: &[(Register, Seen)]) -> Verdict {
 /// everything up to the last flush. A flush covers all that was acknowledged before it was issued, by whomever.
 pub fn check_ahead(notes: &Notes, seen: &[(Register, Seen)]) -> Verdict {
     let mut verdict = check_order(notes, seen, Order::AtOnce);
-    let flush = notes.values().flatten().filter(|op| op.flushed).map(|op| op.issued).max().unwrap_or(0);
+    let flush = notes
+        .values()
+        .flatten()
+        .filter(|op| op.flushed)
+        .map(|op| op.issued)
+        .max()
+        .unwrap_or(0);
     for &(register, what) in seen {
         let ops = ops_of(notes, register);
-        let last = ops.iter().rposition(|op| op.flushed || op.acknowledged < flush).map_or(0, |i| i + 1);
+        let last = ops
+            .iter()
+            .rposition(|op| op.flushed || op.acknowledged < flush)
+            .map_or(0, |i| i + 1);
         verdict.acknowledged += last as u64;
         if let Some((_, visible)) = visible(ops, what)
             && visible < last
@@ -73,9 +94,13 @@ pub fn check_flushed(notes: &Notes, flushed: &Flushed, seen: &[(Register, Seen)]
         match (what, visible(ops, what)) {
             (Seen::Torn, _) if matches!(register, Register::Name(..)) && ops.len() > last => {}
             (Seen::Torn, _) => verdict.disorder.push(format!("{register:?} is torn")),
-            (_, None) => verdict.disorder.push(format!("{register:?} shows {what:?}, which nobody wrote")),
+            (_, None) => verdict
+                .disorder
+                .push(format!("{register:?} shows {what:?}, which nobody wrote")),
             (_, Some((_, most))) if most < last => {
-                verdict.lost.push(format!("{register:?}: version {last} was flushed, {what:?} is there"));
+                verdict.lost.push(format!(
+                    "{register:?}: version {last} was flushed, {what:?} is there"
+                ));
             }
             _ => {}
         }
@@ -121,7 +146,10 @@ fn check_order(notes: &Notes, seen: &[(Register, Seen)], order: Order) -> Verdic
     let mut verdict = Verdict::default();
     let mut latest: Option<(u64, Register, usize)> = None;
     if order == Order::AtOnce {
-        latest = seen.iter().filter_map(|&(r, what)| issued_of_visible(notes, r, what)).max();
+        latest = seen
+            .iter()
+            .filter_map(|&(r, what)| issued_of_visible(notes, r, what))
+            .max();
     }
     for &(register, what) in seen {
         let ops = ops_of(notes, register);
@@ -133,10 +161,14 @@ fn check_order(notes: &Notes, seen: &[(Register, Seen)], order: Order) -> Verdic
             latest = latest.max(issued_of_visible(notes, register, what));
         }
         let Some((_, most)) = visible(ops, what) else {
-            verdict.disorder.push(format!("{register:?} shows {what:?}, which nobody wrote"));
+            verdict
+                .disorder
+                .push(format!("{register:?} shows {what:?}, which nobody wrote"));
             continue;
         };
-        let Some((issued, witness, version)) = latest else { continue };
+        let Some((issued, witness, version)) = latest else {
+            continue;
+        };
         if let Some(missing) = ops.get(most)
             && missing.acknowledged < issued
         {
@@ -150,7 +182,11 @@ fn check_order(notes: &Notes, seen: &[(Register, Seen)], order: Order) -> Verdic
 }
 
 /// The moment the visible version was issued, when it is certain which one it is.
-fn issued_of_visible(notes: &Notes, register: Register, what: Seen) -> Option<(u64, Register, usize)> {
+fn issued_of_visible(
+    notes: &Notes,
+    register: Register,
+    what: Seen,
+) -> Option<(u64, Register, usize)> {
     let (least, _) = visible(ops_of(notes, register), what)?;
     let op = ops_of(notes, register).get(least.checked_sub(1)?)?;
     Some((op.issued, register, least))

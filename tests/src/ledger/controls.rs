@@ -47,14 +47,26 @@ fn must_fail(name: &str, damage: impl Fn(&Path, &Notes)) {
     let (_lab, root, notes) = plain_run(name);
     damage(&root, &notes);
     let verdict = check_final(&notes, &read_all(&root, THREADS));
-    assert!(!verdict.lost.is_empty() || !verdict.disorder.is_empty(), "the damage was not found");
+    assert!(
+        !verdict.lost.is_empty() || !verdict.disorder.is_empty(),
+        "the damage was not found"
+    );
 }
 
 fn rewrite(root: &Path, register: Register, version: u64) {
     use std::os::unix::fs::FileExt;
-    let Register::Slot(_, slot) = register else { unreachable!() };
-    let file = fs::File::options().write(true).open(state::path(root, register)).unwrap();
-    file.write_all_at(&state::encode(register, version, SLOT), (slot * SLOT) as u64).unwrap();
+    let Register::Slot(_, slot) = register else {
+        unreachable!()
+    };
+    let file = fs::File::options()
+        .write(true)
+        .open(state::path(root, register))
+        .unwrap();
+    file.write_all_at(
+        &state::encode(register, version, SLOT),
+        (slot * SLOT) as u64,
+    )
+    .unwrap();
 }
 
 #[test]
@@ -76,17 +88,32 @@ fn a_slot_from_the_future_is_found() {
 #[test]
 fn a_shorter_log_is_found() {
     must_fail("ledger-log", |root, _| {
-        let file = fs::File::options().write(true).open(state::path(root, Register::Log(1))).unwrap();
+        let file = fs::File::options()
+            .write(true)
+            .open(state::path(root, Register::Log(1)))
+            .unwrap();
         file.set_len(file.metadata().unwrap().len() - 1).unwrap();
     });
 }
 
 #[test]
 fn a_lost_or_torn_name_is_found() {
-    let published = |root: &Path| (0..NAMES).map(|n| state::path(root, Register::Name(2, n))).find(|p| p.exists()).unwrap();
-    must_fail("ledger-name", |root, _| fs::remove_file(published(root)).unwrap());
+    let published = |root: &Path| {
+        (0..NAMES)
+            .map(|n| state::path(root, Register::Name(2, n)))
+            .find(|p| p.exists())
+            .unwrap()
+    };
+    must_fail("ledger-name", |root, _| {
+        fs::remove_file(published(root)).unwrap()
+    });
     must_fail("ledger-torn", |root, _| {
-        fs::File::options().write(true).open(published(root)).unwrap().set_len(4096).unwrap();
+        fs::File::options()
+            .write(true)
+            .open(published(root))
+            .unwrap()
+            .set_len(4096)
+            .unwrap();
     });
 }
 
@@ -94,7 +121,12 @@ fn a_lost_or_torn_name_is_found() {
 fn a_gap_is_found_though_nothing_was_acknowledged_last() {
     // Slot B was written after slot A had been acknowledged. B without A breaks the prefix.
     let (a, b) = (Register::Slot(0, 0), Register::Slot(1, 0));
-    let done = |issued| Op { issued, acknowledged: issued + 1, removes: false, flushed: false };
+    let done = |issued| Op {
+        issued,
+        acknowledged: issued + 1,
+        removes: false,
+        flushed: false,
+    };
     let notes = Notes::from([(a, vec![done(1), done(3)]), (b, vec![done(5)])]);
     let gap = [(a, Seen::Version(1)), (b, Seen::Version(1))];
     let cut = [(a, Seen::Version(1)), (b, Seen::Version(0))];
@@ -109,13 +141,34 @@ fn a_gap_is_found_though_nothing_was_acknowledged_last() {
 #[test]
 fn only_what_no_flush_covers_may_be_missing_from_the_end() {
     let (a, b) = (Register::Slot(0, 0), Register::Slot(1, 0));
-    let done = |issued, flushed| Op { issued, acknowledged: issued + 1, removes: false, flushed };
-    let notes = Notes::from([(a, vec![done(1, false), done(7, false)]), (b, vec![done(3, true), done(5, false)])]);
-    let of = |first, second| check_ahead(&notes, &[(a, Seen::Version(first)), (b, Seen::Version(second))]);
+    let done = |issued, flushed| Op {
+        issued,
+        acknowledged: issued + 1,
+        removes: false,
+        flushed,
+    };
+    let notes = Notes::from([
+        (a, vec![done(1, false), done(7, false)]),
+        (b, vec![done(3, true), done(5, false)]),
+    ]);
+    let of = |first, second| {
+        check_ahead(
+            &notes,
+            &[(a, Seen::Version(first)), (b, Seen::Version(second))],
+        )
+    };
     for (first, second) in [(1, 1), (1, 2), (2, 2)] {
         of(first, second).must_be_clean();
     }
     assert_eq!(of(1, 0).lost.len(), 1, "it was flushed");
-    assert_eq!(of(0, 1).lost.len(), 1, "it was acknowledged before the flush of another one");
-    assert_eq!(of(2, 1).disorder.len(), 1, "it is missing, and something later is there");
+    assert_eq!(
+        of(0, 1).lost.len(),
+        1,
+        "it was acknowledged before the flush of another one"
+    );
+    assert_eq!(
+        of(2, 1).disorder.len(),
+        1,
+        "it is missing, and something later is there"
+    );
 }

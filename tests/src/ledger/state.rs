@@ -43,7 +43,10 @@ pub fn path(root: &Path, register: Register) -> PathBuf {
 
 /// What every register shows in the tree at `root`, in the order it was looked at.
 pub fn read_all(root: &Path, threads: usize) -> Vec<(Register, Seen)> {
-    registers(threads).into_iter().map(|register| (register, read_one(root, register))).collect()
+    registers(threads)
+        .into_iter()
+        .map(|register| (register, read_one(root, register)))
+        .collect()
 }
 
 /// What one register shows.
@@ -87,7 +90,9 @@ fn read_name(path: &Path, register: Register) -> std::io::Result<Seen> {
     // One descriptor: a rename in between must not mix two versions.
     File::open(path)?.read_to_end(&mut bytes)?;
     let whole = bytes.len() == BODY;
-    Ok(decode(&bytes, register).filter(|_| whole).map_or(Seen::Torn, Seen::Version))
+    Ok(decode(&bytes, register)
+        .filter(|_| whole)
+        .map_or(Seen::Torn, Seen::Version))
 }
 
 /// A version as `size` bytes that no other version or register shares.

@@ -54,7 +54,13 @@ impl Run {
         Run::begin(root, threads, seed, Some(4), Some(witness))
     }
 
-    fn begin(root: &Path, threads: usize, seed: u64, sync_one_in: Option<u64>, witness: Option<Box<dyn Witness>>) -> Run {
+    fn begin(
+        root: &Path,
+        threads: usize,
+        seed: u64,
+        sync_one_in: Option<u64>,
+        witness: Option<Box<dyn Witness>>,
+    ) -> Run {
         let shared = Arc::new(Shared {
             moment: AtomicU64::new(1),
             stop: AtomicBool::new(false),
@@ -64,10 +70,19 @@ impl Run {
             witness,
         });
         let spawn = |t: usize| {
-            let mut worker = Worker { t, root: root.to_owned(), shared: shared.clone(), rng: Rng::new(seed ^ (t as u64) << 32) };
+            let mut worker = Worker {
+                t,
+                root: root.to_owned(),
+                shared: shared.clone(),
+                rng: Rng::new(seed ^ (t as u64) << 32),
+            };
             std::thread::spawn(move || worker.work())
         };
-        Run { threads, workers: (0..threads).map(spawn).collect(), shared }
+        Run {
+            threads,
+            workers: (0..threads).map(spawn).collect(),
+            shared,
+        }
     }
 
     /// Waits until `n` operations have been acknowledged since the start.
@@ -77,25 +92,46 @@ impl Run {
         let mut count = lock.lock().expect("no panic under this lock");
         while *count < n {
             let left = end.saturating_duration_since(Instant::now());
-            assert!(!left.is_zero(), "only {count} of {n} operations were acknowledged within {limit:?}");
-            count = changed.wait_timeout(count, left).expect("no panic under this lock").0;
+            assert!(
+                !left.is_zero(),
+                "only {count} of {n} operations were acknowledged within {limit:?}"
+            );
+            count = changed
+                .wait_timeout(count, left)
+                .expect("no panic under this lock")
+                .0;
         }
     }
 
     /// Operations acknowledged so far.
     pub fn acknowledged(&self) -> u64 {
-        *self.shared.acknowledged.0.lock().expect("no panic under this lock")
+        *self
+            .shared
+            .acknowledged
+            .0
+            .lock()
+            .expect("no panic under this lock")
     }
 
     /// What was noted so far. Take it after the tree was looked at: then it knows of everything seen.
     pub fn notes(&self) -> Notes {
-        self.shared.notes.lock().expect("no panic under this lock").clone()
+        self.shared
+            .notes
+            .lock()
+            .expect("no panic under this lock")
+            .clone()
     }
 
     /// Stops all threads; none may have met an error.
     pub fn stop(self) -> Notes {
         self.shared.stop.store(true, Ordering::Relaxed);
-        self.end(|error| assert_eq!(error.kind(), io::ErrorKind::Interrupted, "the application met {error}"))
+        self.end(|error| {
+            assert_eq!(
+                error.kind(),
+                io::ErrorKind::Interrupted,
+                "the application met {error}"
+            )
+        })
     }
 
     /// Waits for threads that end by themselves, because the tree beneath them is gone.
@@ -129,9 +165,18 @@ impl Worker {
     }
 
     fn try_work(&mut self) -> io::Result<std::convert::Infallible> {
-        let open = |register| OpenOptions::new().create(true).truncate(false).write(true).open(path(&self.root, register));
+        let open = |register| {
+            OpenOptions::new()
+                .create(true)
+                .truncate(false)
+                .write(true)
+                .open(path(&self.root, register))
+        };
         let slots = open(Register::Slot(self.t, 0))?;
-        let log = OpenOptions::new().create(true).append(true).open(path(&self.root, Register::Log(self.t)))?;
+        let log = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(path(&self.root, Register::Log(self.t)))?;
         if self.shared.sync_one_in.is_some() {
             File::open(&self.root)?.sync_all()?;
         }
@@ -207,12 +252,22 @@ impl Worker {
     }
 
     /// Issues an operation, which tells whether it was synced, and notes both moments.
-    fn note(&self, register: Register, removes: bool, act: impl FnOnce(u64) -> io::Result<bool>) -> io::Result<()> {
+    fn note(
+        &self,
+        register: Register,
+        removes: bool,
+        act: impl FnOnce(u64) -> io::Result<bool>,
+    ) -> io::Result<()> {
         let version = {
             let mut notes = self.shared.notes.lock().expect("no panic under this lock");
             let ops = notes.entry(register).or_default();
             let issued = self.shared.moment.fetch_add(1, Ordering::SeqCst);
-            ops.push(Op { issued, acknowledged: u64::MAX, removes, flushed: false });
+            ops.push(Op {
+                issued,
+                acknowledged: u64::MAX,
+                removes,
+                flushed: false,
+            });
             ops.len() as u64
         };
         if let Some(witness) = &self.shared.witness {
@@ -227,7 +282,12 @@ impl Worker {
         let op = &mut notes.get_mut(&register).expect("noted above")[version as usize - 1];
         (op.acknowledged, op.flushed) = (acknowledged, flushed);
         drop(notes);
-        *self.shared.acknowledged.0.lock().expect("no panic under this lock") += 1;
+        *self
+            .shared
+            .acknowledged
+            .0
+            .lock()
+            .expect("no panic under this lock") += 1;
         self.shared.acknowledged.1.notify_all();
         Ok(())
     }

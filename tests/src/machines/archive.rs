@@ -32,7 +32,8 @@ impl<W: Write> Archive<W> {
 
     /// A copy of a file, executable.
     pub fn program(&mut self, name: &str, from: &Path) -> io::Result<()> {
-        let content = std::fs::read(from).map_err(|why| io::Error::new(why.kind(), format!("{}: {why}", from.display())))?;
+        let content = std::fs::read(from)
+            .map_err(|why| io::Error::new(why.kind(), format!("{}: {why}", from.display())))?;
         self.text(name, &content)
     }
 
@@ -57,18 +58,41 @@ impl<W: Write> Archive<W> {
         self.to.flush()
     }
 
-    fn entry(&mut self, name: &str, mode: u32, device: (u32, u32), content: &[u8]) -> io::Result<()> {
+    fn entry(
+        &mut self,
+        name: &str,
+        mode: u32,
+        device: (u32, u32),
+        content: &[u8],
+    ) -> io::Result<()> {
         self.entries += 1;
         let (size, length) = (content.len() as u32, name.len() as u32 + 1);
         // inode, mode, owner, group, links, time, size, device, device of a device file, length of the name, no checksum
-        let fields = [self.entries, mode, 0, 0, 1, 0, size, 0, 0, device.0, device.1, length, 0];
-        let head = fields.iter().fold("070701".to_owned(), |head, field| head + &format!("{field:08x}"));
+        let fields = [
+            self.entries,
+            mode,
+            0,
+            0,
+            1,
+            0,
+            size,
+            0,
+            0,
+            device.0,
+            device.1,
+            length,
+            0,
+        ];
+        let head = fields.iter().fold("070701".to_owned(), |head, field| {
+            head + &format!("{field:08x}")
+        });
         self.padded(&[head.as_bytes(), name.as_bytes(), &[0]].concat())?;
         self.padded(content)
     }
 
     fn padded(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.to.write_all(bytes)?;
-        self.to.write_all(&[0; 3][..bytes.len().next_multiple_of(4) - bytes.len()])
+        self.to
+            .write_all(&[0; 3][..bytes.len().next_multiple_of(4) - bytes.len()])
     }
 }

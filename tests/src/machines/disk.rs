@@ -60,7 +60,10 @@ impl Disk {
                 state.kept.insert(n, sector.clone().into());
             }
         }
-        Ok(Disk { sectors, state: Mutex::new(state) })
+        Ok(Disk {
+            sectors,
+            state: Mutex::new(state),
+        })
     }
 
     /// Its size in bytes.
@@ -71,7 +74,10 @@ impl Disk {
     /// Whether a request lies on the disk and on whole sectors.
     pub fn fits(&self, offset: u64, length: usize) -> bool {
         let whole = offset.is_multiple_of(SECTOR as u64) && length.is_multiple_of(SECTOR);
-        whole && offset.checked_add(length as u64).is_some_and(|end| end <= self.size())
+        whole
+            && offset
+                .checked_add(length as u64)
+                .is_some_and(|end| end <= self.size())
     }
 
     fn state(&self) -> std::sync::MutexGuard<'_, State> {
@@ -82,7 +88,11 @@ impl Disk {
     pub fn read(&self, offset: u64, into: &mut [u8]) {
         let state = self.state();
         for (n, part) in (offset / SECTOR as u64..).zip(into.chunks_mut(SECTOR)) {
-            let newest = state.cache.get(&n).and_then(|versions| versions.last()).map(|(_, bytes)| bytes);
+            let newest = state
+                .cache
+                .get(&n)
+                .and_then(|versions| versions.last())
+                .map(|(_, bytes)| bytes);
             match newest.or_else(|| state.kept.get(&n)) {
                 Some(bytes) => part.copy_from_slice(bytes),
                 None => part.fill(0),
@@ -101,7 +111,11 @@ impl Disk {
                 state.cache.remove(&n);
                 state.kept.insert(n, part.into());
             } else {
-                state.cache.entry(n).or_default().push((number, part.into()));
+                state
+                    .cache
+                    .entry(n)
+                    .or_default()
+                    .push((number, part.into()));
             }
         }
     }
@@ -112,7 +126,11 @@ impl Disk {
         state.flushes += 1;
         if !state.lies {
             let cache = std::mem::take(&mut state.cache);
-            state.keep(cache.into_iter().filter_map(|(n, mut versions)| Some((n, versions.pop()?.1))));
+            state.keep(
+                cache
+                    .into_iter()
+                    .filter_map(|(n, mut versions)| Some((n, versions.pop()?.1))),
+            );
         }
     }
 
@@ -124,7 +142,10 @@ impl Disk {
     /// What it has done so far.
     pub fn counts(&self) -> String {
         let state = self.state();
-        format!("{} writes, {} sectors past the cache, {} flushes", state.writes, state.through, state.flushes)
+        format!(
+            "{} writes, {} sectors past the cache, {} flushes",
+            state.writes, state.through, state.flushes
+        )
     }
 
     /// The disk does `count` more writes and flushes, and then nothing until its machine is gone: that is the moment of
@@ -154,13 +175,20 @@ impl Disk {
         let mut state = self.state();
         state.left = None;
         let cache = std::mem::take(&mut state.cache);
-        let moment =
-            cache.values().flatten().map(|(number, _)| *number).min().map_or(0, |first| first + rng.below(state.writes + 2 - first));
+        let moment = cache
+            .values()
+            .flatten()
+            .map(|(number, _)| *number)
+            .min()
+            .map_or(0, |first| first + rng.below(state.writes + 2 - first));
         let mut lost = 0;
         for (n, mut versions) in cache {
             let left = match how {
                 Cut::Nothing => 0,
-                Cut::Beginning => versions.iter().take_while(|(number, _)| *number < moment).count(),
+                Cut::Beginning => versions
+                    .iter()
+                    .take_while(|(number, _)| *number < moment)
+                    .count(),
                 Cut::AnyPart => rng.below(versions.len() as u64 + 1) as usize,
             };
             lost += usize::from(left < versions.len());
@@ -174,7 +202,10 @@ impl Disk {
     pub fn save(&self, image: &Path) -> io::Result<()> {
         let file = File::create(image)?;
         file.set_len(self.size())?;
-        self.state().kept.iter().try_for_each(|(n, bytes)| file.write_all_at(bytes, n * SECTOR as u64))
+        self.state()
+            .kept
+            .iter()
+            .try_for_each(|(n, bytes)| file.write_all_at(bytes, n * SECTOR as u64))
     }
 }
 
@@ -190,7 +221,10 @@ pub mod tests {
     use super::*;
 
     pub fn blank(sectors: u64) -> Disk {
-        Disk { sectors, state: Mutex::default() }
+        Disk {
+            sectors,
+            state: Mutex::default(),
+        }
     }
 
     pub fn first_bytes(disk: &Disk) -> Vec<u8> {
@@ -213,7 +247,11 @@ pub mod tests {
                 disk.flush();
                 (0..2).for_each(|n| write(&disk, n, 2));
                 disk.write(2 * SECTOR as u64, &[3; SECTOR], true);
-                assert_eq!(first_bytes(&disk), [2, 2, 3], "what was written is read before it is kept");
+                assert_eq!(
+                    first_bytes(&disk),
+                    [2, 2, 3],
+                    "what was written is read before it is kept"
+                );
                 disk.cut(how, &mut Rng::new(seed));
                 seen.insert(first_bytes(&disk));
             }
@@ -244,8 +282,18 @@ pub mod tests {
     fn requests_fit_or_do_not() {
         let disk = blank(2);
         let size = SECTOR as u64;
-        let asked =
-            [(0, SECTOR), (size, SECTOR), (0, 2 * SECTOR), (size, 2 * SECTOR), (1, SECTOR), (0, 512), (u64::MAX - size + 1, SECTOR)];
-        assert_eq!(asked.map(|(offset, length)| disk.fits(offset, length)), [true, true, true, false, false, false, false]);
+        let asked = [
+            (0, SECTOR),
+            (size, SECTOR),
+            (0, 2 * SECTOR),
+            (size, 2 * SECTOR),
+            (1, SECTOR),
+            (0, 512),
+            (u64::MAX - size + 1, SECTOR),
+        ];
+        assert_eq!(
+            asked.map(|(offset, length)| disk.fits(offset, length)),
+            [true, true, true, false, false, false, false]
+        );
     }
 }

@@ -32,37 +32,82 @@ echo b > /proc/sysrq-trigger'
 const MACHINE: &str = "-M q35,hpet=off,smbus=off,sata=off,usb=off,memory-backend=memory -accel tcg -icount shift=0 \
      -cpu max,-cx16,-erms,-fsrm,-la57,-smap -m 1536 -object memory-backend-memfd,id=memory,size=1536M,share=on \
      -nodefaults -no-user-config -display none -no-reboot -device vhost-user-fs-pci,chardev=outside,tag=outside";
-const LINE: &str =
-    "console=ttyS0 quiet panic=-1 reboot=t no_timer_check mitigations=off random.trust_cpu=on cryptomgr.notests init_on_alloc=0";
+const LINE: &str = "console=ttyS0 quiet panic=-1 reboot=t no_timer_check mitigations=off random.trust_cpu=on cryptomgr.notests init_on_alloc=0";
 
 /// As [`scenario`], and all that the calling test does.
-pub fn scenario_in_guest(name: &str, limit: Duration, body: impl FnOnce(&Arc<Lab>) + Send + 'static) {
+pub fn scenario_in_guest(
+    name: &str,
+    limit: Duration,
+    body: impl FnOnce(&Arc<Lab>) + Send + 'static,
+) {
     if std::env::var_os("UNDERSTUDY_IN_GUEST").is_some() {
         return scenario(name, limit, body);
     }
-    let test = std::thread::current().name().expect("a test's thread has its name").to_owned();
+    let test = std::thread::current()
+        .name()
+        .expect("a test's thread has its name")
+        .to_owned();
     scenario(name, limit, move |lab| {
         let this = std::env::current_exe().expect("know this executable");
-        let programs = [("PROGRAM", this), ("UNDERSTUDY_BIN", understudy().to_owned()), ("UNDERSTUDY_HAND", hand())]
-            .map(|(name, path)| format!("export {name}='/outside{}'\n", path.canonicalize().expect("find a program").display()));
+        let programs = [
+            ("PROGRAM", this),
+            ("UNDERSTUDY_BIN", understudy().to_owned()),
+            ("UNDERSTUDY_HAND", hand()),
+        ]
+        .map(|(name, path)| {
+            format!(
+                "export {name}='/outside{}'\n",
+                path.canonicalize().expect("find a program").display()
+            )
+        });
         let disk = "$b rmmod brd; $b insmod /modules/*-brd.ko rd_nr=1 rd_size=4194304";
         let then = format!("{}export TEST={test}\n{disk}\n{THEN}", programs.concat());
-        let archive = initrd::pack(&lab.dir, &Content { then: &then, modules: &["modules", "scenario"], programs: &[], key: None });
-        let [socket, console, said] = ["files.sock", "console.log", "said"].map(|name| lab.dir.join(name).display().to_string());
+        let archive = initrd::pack(
+            &lab.dir,
+            &Content {
+                then: &then,
+                modules: &["modules", "scenario"],
+                programs: &[],
+                key: None,
+            },
+        );
+        let [socket, console, said] = ["files.sock", "console.log", "said"]
+            .map(|name| lab.dir.join(name).display().to_string());
         let host = lab.host("guest");
         host.run(["mount", "-t", "tmpfs", "tmpfs", "/run"]);
         let mut files = host.command("/usr/lib/qemu/virtiofsd");
-        files.args([&format!("--socket-path={socket}"), "-o", "source=/,cache=always,sandbox=chroot,log_level=err"]);
+        files.args([
+            &format!("--socket-path={socket}"),
+            "-o",
+            "source=/,cache=always,sandbox=chroot,log_level=err",
+        ]);
         let mut files = files.spawn().expect("run nsenter");
         wait_for(PATIENCE, || fs::metadata(&socket).ok()).expect("virtiofsd listens");
         let mut qemu = host.command("qemu-system-x86_64");
-        qemu.args(MACHINE.split_whitespace()).arg("-kernel").arg(initrd::kernel()).arg("-initrd").arg(archive).args(["-append", LINE]);
+        qemu.args(MACHINE.split_whitespace())
+            .arg("-kernel")
+            .arg(initrd::kernel())
+            .arg("-initrd")
+            .arg(archive)
+            .args(["-append", LINE]);
         qemu.args(["-chardev", &format!("socket,id=outside,path={socket}")]);
-        let ended = qemu.args(["-serial", &format!("file:{console}"), "-serial", &format!("file:{said}")]).output().expect("run nsenter");
+        let ended = qemu
+            .args([
+                "-serial",
+                &format!("file:{console}"),
+                "-serial",
+                &format!("file:{said}"),
+            ])
+            .output()
+            .expect("run nsenter");
         drop(host);
         files.wait().expect("virtiofsd ends with its host");
         let said = String::from_utf8_lossy(&fs::read(said).unwrap_or_default()).into_owned();
         said.lines().for_each(|line| println!("guest: {line}"));
-        assert!(said.contains("test result: ok. 1 passed"), "it failed in the guest. {}", String::from_utf8_lossy(&ended.stderr));
+        assert!(
+            said.contains("test result: ok. 1 passed"),
+            "it failed in the guest. {}",
+            String::from_utf8_lossy(&ended.stderr)
+        );
     });
 }

@@ -48,22 +48,36 @@ pub fn kernel() -> PathBuf {
 }
 
 fn of_setup(name: &str) -> PathBuf {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/tools/guest").join(name);
-    assert!(path.exists(), "the guest's {name} is missing: run tests/setup");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../target/tools/guest")
+        .join(name);
+    assert!(
+        path.exists(),
+        "the guest's {name} is missing: run tests/setup"
+    );
     path
 }
 
 /// Makes the archive of a machine of a pair in `dir`, with the binaries under test and `key` in it.
 pub fn make(dir: &Path, key: &Path) -> PathBuf {
     let programs = [("understudy", understudy().to_owned()), ("hand", hand())];
-    pack(dir, &Content { then: MACHINE, modules: &["modules"], programs: &programs, key: Some(key) })
+    pack(
+        dir,
+        &Content {
+            then: MACHINE,
+            modules: &["modules"],
+            programs: &programs,
+            key: Some(key),
+        },
+    )
 }
 
 /// Makes an archive in `dir`.
 pub fn pack(dir: &Path, content: &Content<'_>) -> PathBuf {
     let path = dir.join("initrd");
     let file = fs::File::create(&path).expect("create the archive");
-    fill(BufWriter::new(file), dir, content).unwrap_or_else(|why| panic!("the guest's archive: {why}"));
+    fill(BufWriter::new(file), dir, content)
+        .unwrap_or_else(|why| panic!("the guest's archive: {why}"));
     path
 }
 
@@ -82,14 +96,20 @@ fn fill(to: BufWriter<fs::File>, dir: &Path, content: &Content<'_>) -> std::io::
         let mut modules: Vec<_> = fs::read_dir(of_setup(folder))?.collect::<Result<_, _>>()?;
         modules.sort_by_key(fs::DirEntry::file_name);
         for module in modules {
-            archive.program(&format!("modules/{place}-{}", module.file_name().to_string_lossy()), &module.path())?;
+            archive.program(
+                &format!("modules/{place}-{}", module.file_name().to_string_lossy()),
+                &module.path(),
+            )?;
         }
     }
     let mut libraries = BTreeSet::new();
     for (name, binary) in content.programs {
         // A debug build's symbols are four fifths of it.
         let stripped = dir.join(name);
-        let status = Command::new("strip").arg("-o").args([&stripped, binary]).status()?;
+        let status = Command::new("strip")
+            .arg("-o")
+            .args([&stripped, binary])
+            .status()?;
         assert!(status.success(), "strip {}", binary.display());
         archive.program(&format!("bin/{name}"), &stripped)?;
         libraries.extend(libraries_of(binary)?);
@@ -98,11 +118,18 @@ fn fill(to: BufWriter<fs::File>, dir: &Path, content: &Content<'_>) -> std::io::
     archive.finish()
 }
 
-fn add_libraries(archive: &mut Archive<BufWriter<fs::File>>, libraries: &BTreeSet<PathBuf>) -> std::io::Result<()> {
+fn add_libraries(
+    archive: &mut Archive<BufWriter<fs::File>>,
+    libraries: &BTreeSet<PathBuf>,
+) -> std::io::Result<()> {
     let inside = |path: &Path| path.to_string_lossy().trim_start_matches('/').to_owned();
     let mut made = BTreeSet::new();
     for library in libraries {
-        let mut above: Vec<_> = library.ancestors().skip(1).filter(|path| path.parent().is_some()).collect();
+        let mut above: Vec<_> = library
+            .ancestors()
+            .skip(1)
+            .filter(|path| path.parent().is_some())
+            .collect();
         above.reverse();
         for directory in above {
             if made.insert(directory.to_owned()) {
@@ -118,5 +145,9 @@ fn add_libraries(archive: &mut Archive<BufWriter<fs::File>>, libraries: &BTreeSe
 fn libraries_of(binary: &Path) -> std::io::Result<Vec<PathBuf>> {
     let output = Command::new("ldd").arg(binary).output()?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    Ok(text.split_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from).collect())
+    Ok(text
+        .split_whitespace()
+        .filter(|word| word.starts_with('/'))
+        .map(PathBuf::from)
+        .collect())
 }

@@ -34,7 +34,13 @@ pub const COLD: u64 = 8;
 pub const BLOCKS: u64 = 32;
 pub const BLOCK: usize = 4096;
 /// The tree of the storm.
-pub const SHAPE: Shape = Shape { outer: 2, inner: 2, files: 4, big: 4 << 20, allocate: false };
+pub const SHAPE: Shape = Shape {
+    outer: 2,
+    inner: 2,
+    files: 4,
+    big: 4 << 20,
+    allocate: false,
+};
 /// Between two changes of the storm, and of a cold block: the ledger is to have its turn.
 const NAP: Duration = Duration::from_millis(2);
 /// How the serial line's device begins; its number depends on what else is in the machine.
@@ -59,17 +65,29 @@ impl Voice {
     fn say(&self, line: &str) {
         let line = format!("{}\n", line.trim_end().replace('\n', " "));
         // Nobody listens any more: the machine's end.
-        let _ = self.0.lock().expect("no panic under this lock").write_all(line.as_bytes());
+        let _ = self
+            .0
+            .lock()
+            .expect("no panic under this lock")
+            .write_all(line.as_bytes());
     }
 }
 
 impl Witness for Voice {
     fn issued(&self, register: Register, version: u64, removes: bool) {
-        self.say(&format!("i {} {version} {}", words(register), if removes { "removes" } else { "writes" }));
+        self.say(&format!(
+            "i {} {version} {}",
+            words(register),
+            if removes { "removes" } else { "writes" }
+        ));
     }
 
     fn acknowledged(&self, register: Register, version: u64, flushed: bool) {
-        self.say(&format!("a {} {version} {}", words(register), if flushed { "flushed" } else { "memory" }));
+        self.say(&format!(
+            "a {} {version} {}",
+            words(register),
+            if flushed { "flushed" } else { "memory" }
+        ));
     }
 }
 
@@ -82,11 +100,17 @@ pub fn serve() {
             Err(_) => std::thread::sleep(NAP),
         }
     };
-    let voice = Voice(Arc::new(Mutex::new(port.try_clone().expect("share a descriptor"))));
+    let voice = Voice(Arc::new(Mutex::new(
+        port.try_clone().expect("share a descriptor"),
+    )));
     let of_panics = voice.clone();
     std::panic::set_hook(Box::new(move |why| of_panics.say(&format!("failed {why}"))));
     voice.say("up");
-    let mut inside = Inside { voice, engine: None, application: None };
+    let mut inside = Inside {
+        voice,
+        engine: None,
+        application: None,
+    };
     for line in BufReader::new(port).lines() {
         let line = line.expect("read the serial line");
         let words: Vec<&str> = line.split(' ').collect();
@@ -118,15 +142,27 @@ impl Inside {
             ["stop"] => self.end_engine(Signal::TERM),
             ["run", words @ ..] => {
                 let output = understudy(words).output().expect("run understudy");
-                let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).concat();
-                self.voice.say(&format!("ran {} {text}", output.status.code().unwrap_or(-1)));
+                let text = [output.stdout, output.stderr]
+                    .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+                    .concat();
+                self.voice.say(&format!(
+                    "ran {} {text}",
+                    output.status.code().unwrap_or(-1)
+                ));
             }
             ["work", ledger, stamp, seed] => {
                 let number = |word: &str| word.parse().expect("a number");
                 let root = Path::new(DATA).join(format!("ledger{ledger}"));
                 fs::create_dir(&root).expect("create the ledger");
-                File::open(DATA).and_then(|dir| dir.sync_all()).expect("flush the directory");
-                self.application = Some(Application::start(&root, &self.voice, number(stamp), number(seed)));
+                File::open(DATA)
+                    .and_then(|dir| dir.sync_all())
+                    .expect("flush the directory");
+                self.application = Some(Application::start(
+                    &root,
+                    &self.voice,
+                    number(stamp),
+                    number(seed),
+                ));
             }
             ["rest"] => {
                 if let Some(application) = self.application.take() {
@@ -144,8 +180,15 @@ impl Inside {
         // A handshake that times out while the secondary flushes leaves the session's number on one disk, and everything is compared.
         // The story allows that to cuts only, and guests are slow.
         command.env("UNDERSTUDY_TEST_HANDSHAKE", "30s");
-        command.env("UNDERSTUDY_TEST_CHECKPOINT", "2s").env("RUST_LOG", "info,fsrepl::node::supervise=debug").stdin(Stdio::null());
-        let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("start understudy");
+        command
+            .env("UNDERSTUDY_TEST_CHECKPOINT", "2s")
+            .env("RUST_LOG", "info,fsrepl::node::supervise=debug")
+            .stdin(Stdio::null());
+        let child = command
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("start understudy");
         let (pid, voice) = (child.id() as i32, self.voice.clone());
         self.engine = Some((pid, std::thread::spawn(move || listen(child, &voice))));
     }
@@ -161,7 +204,17 @@ impl Inside {
 
 fn understudy(words: &[&str]) -> Command {
     let mut command = Command::new("/bin/understudy");
-    command.args(["--state", "/disk/state", "--run", "/run", "--config", "/tmp"]).args(words).env("NO_COLOR", "1");
+    command
+        .args([
+            "--state",
+            "/disk/state",
+            "--run",
+            "/run",
+            "--config",
+            "/tmp",
+        ])
+        .args(words)
+        .env("NO_COLOR", "1");
     command
 }
 
@@ -169,12 +222,18 @@ fn understudy(words: &[&str]) -> Command {
 fn listen(mut child: Child, voice: &Voice) {
     let log = pass_on(child.stderr.take().expect("it is piped"), "log", voice);
     let said = pass_on(child.stdout.take().expect("it is piped"), "said", voice);
-    [log, said].into_iter().for_each(|thread| thread.join().expect("no panic while passing on"));
+    [log, said]
+        .into_iter()
+        .for_each(|thread| thread.join().expect("no panic while passing on"));
     let status = child.wait().expect("wait for a child");
     voice.say(&format!("ended {}", status.code().unwrap_or(-1)));
 }
 
-fn pass_on(from: impl Read + Send + 'static, as_what: &'static str, voice: &Voice) -> JoinHandle<()> {
+fn pass_on(
+    from: impl Read + Send + 'static,
+    as_what: &'static str,
+    voice: &Voice,
+) -> JoinHandle<()> {
     let voice = voice.clone();
     std::thread::spawn(move || {
         for line in BufReader::new(from).lines().map_while(Result::ok) {
@@ -193,7 +252,11 @@ impl Application {
     fn start(root: &Path, voice: &Voice, stamp: u64, seed: u64) -> Application {
         let stop = Arc::new(AtomicBool::new(false));
         let ledger = Run::witnessed(root, THREADS, seed, Box::new(voice.clone()));
-        let mut cold = Cold { rng: Rng::new(seed ^ 1), stamp, voice: voice.clone() };
+        let mut cold = Cold {
+            rng: Rng::new(seed ^ 1),
+            stamp,
+            voice: voice.clone(),
+        };
         let mut actor = Actor::new(Path::new(DATA).join("storm"), SHAPE, Rng::new(seed ^ 2));
         let until = |stop: &Arc<AtomicBool>, mut act: Box<dyn FnMut() + Send>| {
             let stop = stop.clone();
@@ -205,7 +268,10 @@ impl Application {
             })
         };
         let threads = vec![
-            until(&stop, Box::new(move || cold.write().expect("write a block of a cold file"))),
+            until(
+                &stop,
+                Box::new(move || cold.write().expect("write a block of a cold file")),
+            ),
             until(
                 &stop,
                 Box::new(move || {
@@ -215,12 +281,18 @@ impl Application {
                 }),
             ),
         ];
-        Application { ledger, stop, threads }
+        Application {
+            ledger,
+            stop,
+            threads,
+        }
     }
 
     fn stop(self) {
         self.stop.store(true, Relaxed);
-        self.threads.into_iter().for_each(|thread| thread.join().expect("the application met an error"));
+        self.threads
+            .into_iter()
+            .for_each(|thread| thread.join().expect("the application met an error"));
         self.ledger.stop();
     }
 }
@@ -237,12 +309,17 @@ impl Cold {
         self.stamp += 1;
         let (key, flush) = (format!("c {file} {n} {}", self.stamp), self.rng.one_in(3));
         self.voice.say(&format!("i {key} writes"));
-        let open = OpenOptions::new().write(true).open(cold_path(Path::new(DATA), file))?;
+        let open = OpenOptions::new()
+            .write(true)
+            .open(cold_path(Path::new(DATA), file))?;
         open.write_all_at(&cold_block(file, n, self.stamp), n * BLOCK as u64)?;
         if flush {
             open.sync_data()?;
         }
-        self.voice.say(&format!("a {key} {}", if flush { "flushed" } else { "memory" }));
+        self.voice.say(&format!(
+            "a {key} {}",
+            if flush { "flushed" } else { "memory" }
+        ));
         Ok(())
     }
 }

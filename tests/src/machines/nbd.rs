@@ -70,16 +70,35 @@ struct Request {
 impl Request {
     fn parse(header: &[u8; 28]) -> io::Result<Request> {
         let mut rest = &header[..];
-        must_be(u64::from(REQUEST), u64::from(take_u32(&mut rest)?), "a request")?;
+        must_be(
+            u64::from(REQUEST),
+            u64::from(take_u32(&mut rest)?),
+            "a request",
+        )?;
         let (flags, kind) = (take_u16(&mut rest)?, take_u16(&mut rest)?);
         let mut cookie = [0; 8];
         rest.read_exact(&mut cookie)?;
-        let request = Request { flags, kind, cookie, offset: take_u64(&mut rest)?, length: take_u32(&mut rest)? };
-        if request.length > MOST { Err(wrong(format!("a request of {} bytes", request.length))) } else { Ok(request) }
+        let request = Request {
+            flags,
+            kind,
+            cookie,
+            offset: take_u64(&mut rest)?,
+            length: take_u32(&mut rest)?,
+        };
+        if request.length > MOST {
+            Err(wrong(format!("a request of {} bytes", request.length)))
+        } else {
+            Ok(request)
+        }
     }
 }
 
-fn answer(stream: &mut (impl Read + Write), disk: &Disk, request: &Request, buffer: &mut Vec<u8>) -> io::Result<()> {
+fn answer(
+    stream: &mut (impl Read + Write),
+    disk: &Disk,
+    request: &Request,
+    buffer: &mut Vec<u8>,
+) -> io::Result<()> {
     let (length, through) = (request.length as usize, request.flags & FLAG_FUA != 0);
     buffer.clear();
     if request.kind == WRITE {
@@ -103,7 +122,12 @@ fn answer(stream: &mut (impl Read + Write), disk: &Disk, request: &Request, buff
         }
         _ => EINVAL,
     };
-    let mut reply = [&REPLY.to_be_bytes()[..], &u32::to_be_bytes(error), &request.cookie].concat();
+    let mut reply = [
+        &REPLY.to_be_bytes()[..],
+        &u32::to_be_bytes(error),
+        &request.cookie,
+    ]
+    .concat();
     if request.kind == READ && error == 0 {
         reply.extend_from_slice(buffer);
     }
@@ -112,7 +136,14 @@ fn answer(stream: &mut (impl Read + Write), disk: &Disk, request: &Request, buff
 
 /// True when the client has chosen the export, false when it went.
 fn negotiate(stream: &mut (impl Read + Write), disk: &Disk) -> io::Result<bool> {
-    stream.write_all(&[&HELLO.to_be_bytes()[..], &OPTION.to_be_bytes(), &HANDSHAKE_FLAGS.to_be_bytes()].concat())?;
+    stream.write_all(
+        &[
+            &HELLO.to_be_bytes()[..],
+            &OPTION.to_be_bytes(),
+            &HANDSHAKE_FLAGS.to_be_bytes(),
+        ]
+        .concat(),
+    )?;
     take_u32(stream)?;
     loop {
         must_be(OPTION, take_u64(stream)?, "an option")?;
@@ -123,10 +154,22 @@ fn negotiate(stream: &mut (impl Read + Write), disk: &Disk) -> io::Result<bool> 
         stream.read_exact(&mut vec![0; length as usize])?;
         match option {
             OPT_GO | OPT_INFO => {
-                let export = [&INFO_EXPORT.to_be_bytes()[..], &disk.size().to_be_bytes(), &EXPORT_FLAGS.to_be_bytes()].concat();
-                let sizes = [SECTOR as u32, SECTOR as u32, MOST].map(u32::to_be_bytes).concat();
+                let export = [
+                    &INFO_EXPORT.to_be_bytes()[..],
+                    &disk.size().to_be_bytes(),
+                    &EXPORT_FLAGS.to_be_bytes(),
+                ]
+                .concat();
+                let sizes = [SECTOR as u32, SECTOR as u32, MOST]
+                    .map(u32::to_be_bytes)
+                    .concat();
                 reply(stream, option, REP_INFO, &export)?;
-                reply(stream, option, REP_INFO, &[&INFO_BLOCK_SIZE.to_be_bytes()[..], &sizes].concat())?;
+                reply(
+                    stream,
+                    option,
+                    REP_INFO,
+                    &[&INFO_BLOCK_SIZE.to_be_bytes()[..], &sizes].concat(),
+                )?;
                 reply(stream, option, REP_ACK, &[])?;
                 if option == OPT_GO {
                     return Ok(true);
@@ -143,7 +186,13 @@ fn negotiate(stream: &mut (impl Read + Write), disk: &Disk) -> io::Result<bool> 
 
 fn reply(stream: &mut impl Write, option: u32, kind: u32, data: &[u8]) -> io::Result<()> {
     let length = data.len() as u32;
-    let head = [&OPTION_REPLY.to_be_bytes()[..], &option.to_be_bytes(), &kind.to_be_bytes(), &length.to_be_bytes()].concat();
+    let head = [
+        &OPTION_REPLY.to_be_bytes()[..],
+        &option.to_be_bytes(),
+        &kind.to_be_bytes(),
+        &length.to_be_bytes(),
+    ]
+    .concat();
     stream.write_all(&[&head, data].concat())
 }
 
@@ -152,7 +201,11 @@ fn wrong(what: String) -> io::Error {
 }
 
 fn must_be(wanted: u64, found: u64, what: &str) -> io::Result<()> {
-    if wanted == found { Ok(()) } else { Err(wrong(format!("{found:#x} is no beginning of {what}"))) }
+    if wanted == found {
+        Ok(())
+    } else {
+        Err(wrong(format!("{found:#x} is no beginning of {what}")))
+    }
 }
 
 fn take<const N: usize>(stream: &mut impl Read) -> io::Result<[u8; N]> {
@@ -190,7 +243,16 @@ mod tests {
         client.write_all(&3_u32.to_be_bytes()).unwrap();
         // Structured replies (8) are refused, then the export is chosen.
         for option in [8_u32, OPT_GO] {
-            client.write_all(&[&OPTION.to_be_bytes()[..], &option.to_be_bytes(), &0_u32.to_be_bytes()].concat()).unwrap();
+            client
+                .write_all(
+                    &[
+                        &OPTION.to_be_bytes()[..],
+                        &option.to_be_bytes(),
+                        &0_u32.to_be_bytes(),
+                    ]
+                    .concat(),
+                )
+                .unwrap();
         }
         let mut size = 0;
         for wanted in [REP_ERR_UNSUP, REP_INFO, REP_INFO, REP_ACK] {
@@ -207,10 +269,38 @@ mod tests {
         (client, size)
     }
 
-    fn ask(client: &mut UnixStream, kind: u16, flags: u16, offset: u64, length: u32, data: &[u8]) -> u32 {
-        let head = [&REQUEST.to_be_bytes()[..], &flags.to_be_bytes(), &kind.to_be_bytes(), b"a cookie"].concat();
-        client.write_all(&[&head[..], &offset.to_be_bytes(), &length.to_be_bytes(), data].concat()).unwrap();
-        must_be(u64::from(REPLY), u64::from(take_u32(client).unwrap()), "a reply").unwrap();
+    fn ask(
+        client: &mut UnixStream,
+        kind: u16,
+        flags: u16,
+        offset: u64,
+        length: u32,
+        data: &[u8],
+    ) -> u32 {
+        let head = [
+            &REQUEST.to_be_bytes()[..],
+            &flags.to_be_bytes(),
+            &kind.to_be_bytes(),
+            b"a cookie",
+        ]
+        .concat();
+        client
+            .write_all(
+                &[
+                    &head[..],
+                    &offset.to_be_bytes(),
+                    &length.to_be_bytes(),
+                    data,
+                ]
+                .concat(),
+            )
+            .unwrap();
+        must_be(
+            u64::from(REPLY),
+            u64::from(take_u32(client).unwrap()),
+            "a reply",
+        )
+        .unwrap();
         let error = take_u32(client).unwrap();
         assert_eq!(&take::<8>(client).unwrap(), b"a cookie");
         error
@@ -225,8 +315,22 @@ mod tests {
         assert_eq!(ask(&mut client, WRITE, 0, 0, length, &[1; SECTOR]), 0);
         assert_eq!(ask(&mut client, FLUSH, 0, 0, 0, &[]), 0);
         assert_eq!(ask(&mut client, WRITE, 0, 0, length, &[2; SECTOR]), 0);
-        assert_eq!(ask(&mut client, WRITE, FLAG_FUA, u64::from(length), length, &[3; SECTOR]), 0);
-        assert_eq!(ask(&mut client, WRITE, 0, 512, 512, &[9; 512]), EINVAL, "half a sector");
+        assert_eq!(
+            ask(
+                &mut client,
+                WRITE,
+                FLAG_FUA,
+                u64::from(length),
+                length,
+                &[3; SECTOR]
+            ),
+            0
+        );
+        assert_eq!(
+            ask(&mut client, WRITE, 0, 512, 512, &[9; 512]),
+            EINVAL,
+            "half a sector"
+        );
         assert_eq!(ask(&mut client, READ, 0, 0, length, &[]), 0);
         assert_eq!(take::<SECTOR>(&mut client).unwrap(), [2; SECTOR]);
         disk.cut(super::super::Cut::Nothing, &mut crate::rng::Rng::new(1));

@@ -5,7 +5,9 @@
 //! those that were there before the first start, and are changed in place, a block now and then.
 
 use super::inside::{BLOCK, BLOCKS, COLD, THREADS, cold_block, cold_path};
-use crate::ledger::{Flushed, Notes, Op, Register, SLOTS, Seen, check_final, check_flushed, read_all};
+use crate::ledger::{
+    Flushed, Notes, Op, Register, SLOTS, Seen, check_final, check_flushed, read_all,
+};
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -68,14 +70,24 @@ impl Record {
 
     /// The highest version of a cold block.
     pub fn highest_stamp(&self) -> u64 {
-        self.cold.values().map(|block| block.issued).max().unwrap_or(0)
+        self.cold
+            .values()
+            .map(|block| block.issued)
+            .max()
+            .unwrap_or(0)
     }
 
     /// Takes a line. `None` if it is none of these.
     pub fn take(&mut self, line: &str) -> Option<()> {
         let words: Vec<&str> = line.split(' ').collect();
-        let &[what, key, first, second, version, flag] = words.as_slice() else { return None };
-        let (first, second, version) = (first.parse().ok()?, second.parse().ok()?, version.parse().ok()?);
+        let &[what, key, first, second, version, flag] = words.as_slice() else {
+            return None;
+        };
+        let (first, second, version) = (
+            first.parse().ok()?,
+            second.parse().ok()?,
+            version.parse().ok()?,
+        );
         self.moment += 1;
         self.acknowledged += u64::from(what == "a");
         if key == "c" {
@@ -91,11 +103,19 @@ impl Record {
         };
         let book = self.books.get_mut(&self.current)?;
         if what == "i" {
-            let op = Op { issued: self.moment, acknowledged: u64::MAX, removes: flag == "removes", flushed: false };
+            let op = Op {
+                issued: self.moment,
+                acknowledged: u64::MAX,
+                removes: flag == "removes",
+                flushed: false,
+            };
             book.notes.entry(register).or_default().push(op);
             return Some(());
         }
-        book.notes.get_mut(&register)?.get_mut(version as usize - 1)?.acknowledged = self.moment;
+        book.notes
+            .get_mut(&register)?
+            .get_mut(version as usize - 1)?
+            .acknowledged = self.moment;
         if flag == "flushed" {
             book.flush(register, version);
         }
@@ -111,7 +131,9 @@ impl Record {
         block.acknowledged = version;
         if flag == "flushed" {
             // The whole file was flushed, and its one writer had no other block under way.
-            self.cold.range_mut((at.0, 0)..(at.0 + 1, 0)).for_each(|(_, block)| block.flushed = block.acknowledged);
+            self.cold
+                .range_mut((at.0, 0)..(at.0 + 1, 0))
+                .for_each(|(_, block)| block.flushed = block.acknowledged);
         }
     }
 
@@ -122,14 +144,22 @@ impl Record {
             let seen = read_all(&root.join(format!("ledger{number}")), THREADS);
             if let Some(settled) = &book.settled {
                 let changed = settled.iter().zip(&seen).filter(|(was, is)| was != is);
-                missing.extend(changed.map(|(was, is)| format!("ledger {number}: {was:?} was settled, {is:?} is there")));
+                missing.extend(changed.map(|(was, is)| {
+                    format!("ledger {number}: {was:?} was settled, {is:?} is there")
+                }));
                 continue;
             }
             let verdict = match must {
                 Must::Acknowledged => check_final(&book.notes, &seen),
                 Must::Flushed => check_flushed(&book.notes, &book.flushed, &seen),
             };
-            missing.extend(verdict.lost.into_iter().chain(verdict.disorder).map(|line| format!("ledger {number}: {line}")));
+            missing.extend(
+                verdict
+                    .lost
+                    .into_iter()
+                    .chain(verdict.disorder)
+                    .map(|line| format!("ledger {number}: {line}")),
+            );
         }
         missing
     }
@@ -137,10 +167,17 @@ impl Record {
     fn missing_cold(&self, root: &Path, must: Must) -> Vec<String> {
         let mut missing = Vec::new();
         for (&(file, n), block) in &self.cold {
-            let least = if must == Must::Acknowledged { block.acknowledged } else { block.flushed };
+            let least = if must == Must::Acknowledged {
+                block.acknowledged
+            } else {
+                block.flushed
+            };
             let seen = read_cold(root, file, n);
             if !seen.is_some_and(|version| (least..=block.issued).contains(&version)) {
-                missing.push(format!("block {n} of cold file {file} is at {seen:?}, {must:?} {least}, written {}", block.issued));
+                missing.push(format!(
+                    "block {n} of cold file {file} is at {seen:?}, {must:?} {least}, written {}",
+                    block.issued
+                ));
             }
         }
         missing
@@ -149,13 +186,15 @@ impl Record {
     /// How many last versions were flushed: what a check for them can find missing.
     pub fn flushed(&self) -> usize {
         let open = self.books.values().filter(|book| book.settled.is_none());
-        open.map(|book| book.flushed.len()).sum::<usize>() + self.cold.values().filter(|block| block.flushed > 0).count()
+        open.map(|book| book.flushed.len()).sum::<usize>()
+            + self.cold.values().filter(|block| block.flushed > 0).count()
     }
 
     /// What the tree at `root` shows is what there is, on both disks: later it must be there again.
     pub fn settle(&mut self, root: &Path) {
         for (number, book) in &mut self.books {
-            book.settled.get_or_insert_with(|| read_all(&root.join(format!("ledger{number}")), THREADS));
+            book.settled
+                .get_or_insert_with(|| read_all(&root.join(format!("ledger{number}")), THREADS));
         }
         for (&(file, n), block) in &mut self.cold {
             let version = read_cold(root, file, n).unwrap_or(0);
@@ -168,7 +207,9 @@ impl Book {
     /// A flush of a file of slots is one of all its slots; each thread has one operation under way at a time.
     fn flush(&mut self, register: Register, version: u64) {
         self.flushed.insert(register, version);
-        let Register::Slot(t, _) = register else { return };
+        let Register::Slot(t, _) = register else {
+            return;
+        };
         for slot in (0..SLOTS).map(|n| Register::Slot(t, n)) {
             let ops = self.notes.get(&slot).map_or(&[][..], Vec::as_slice);
             if let Some(last) = ops.iter().rposition(|op| op.acknowledged != u64::MAX) {
@@ -181,8 +222,16 @@ impl Book {
 /// The version of a block of a cold file; none when it is torn.
 fn read_cold(root: &Path, file: u64, n: u64) -> Option<u64> {
     let mut bytes = vec![0; BLOCK];
-    std::fs::File::open(cold_path(root, file)).ok()?.read_exact_at(&mut bytes, n * BLOCK as u64).ok()?;
-    let version = std::str::from_utf8(&bytes).ok()?.split(' ').nth(2)?.parse().ok()?;
+    std::fs::File::open(cold_path(root, file))
+        .ok()?
+        .read_exact_at(&mut bytes, n * BLOCK as u64)
+        .ok()?;
+    let version = std::str::from_utf8(&bytes)
+        .ok()?
+        .split(' ')
+        .nth(2)?
+        .parse()
+        .ok()?;
     (cold_block(file, n, version) == bytes).then_some(version)
 }
 

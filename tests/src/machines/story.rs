@@ -101,7 +101,13 @@ impl Story {
                 initrd: initrd.clone(),
                 number,
                 network: [number, 3 - number].map(|n| lab.dir.join(format!("net{n}"))),
-                ear: Arc::new(move |line| of_ear.lock().expect("no panic under this lock").take(line).is_some()),
+                ear: Arc::new(move |line| {
+                    of_ear
+                        .lock()
+                        .expect("no panic under this lock")
+                        .take(line)
+                        .is_some()
+                }),
             };
             Machine::new(lab.host(name), parts)
         });
@@ -138,7 +144,11 @@ impl Story {
     }
 
     fn tell(&self, what: &str) {
-        eprintln!("  {:6.1} {what} [lead {}]", self.began.elapsed().as_secs_f32(), self.machines[self.lead].name);
+        eprintln!(
+            "  {:6.1} {what} [lead {}]",
+            self.began.elapsed().as_secs_f32(),
+            self.machines[self.lead].name
+        );
     }
 
     fn record(&self) -> std::sync::MutexGuard<'_, Record> {
@@ -202,13 +212,19 @@ impl Story {
             _ => Must::Flushed,
         };
         let missing = self.check(must);
-        assert!(missing.is_empty(), "after {kind:?} {must:?} is not there:\n{}", missing.join("\n"));
+        assert!(
+            missing.is_empty(),
+            "after {kind:?} {must:?} is not there:\n{}",
+            missing.join("\n")
+        );
     }
 
     /// The control: disks that acknowledge flushes and do not do them. What is missing after a cut of both.
     pub fn with_lying_disks(&mut self) -> (usize, Vec<String>) {
         self.sync();
-        self.machines.iter().for_each(|machine| machine.disk.set_lying(true));
+        self.machines
+            .iter()
+            .for_each(|machine| machine.disk.set_lying(true));
         self.work();
         self.wait_acknowledged(120);
         self.machines.iter().for_each(Machine::lose_power);
@@ -233,7 +249,11 @@ impl Story {
             assert_eq!(code, 0, "{} did not stop cleanly", self.machines[n].name);
         }
         let missing = self.judge(Must::Acknowledged);
-        assert!(missing.is_empty(), "after a clean stop:\n{}", missing.join("\n"));
+        assert!(
+            missing.is_empty(),
+            "after a clean stop:\n{}",
+            missing.join("\n")
+        );
     }
 
     fn cut_secondary(&mut self) {
@@ -273,14 +293,21 @@ impl Story {
         let [a, b] = [0, 1].map(|n| self.on_disk(n, |_, root| Stand::read(root)));
         let why = a.everything(&b);
         let allowed = why.is_none() || why == Some(Why::Session) && self.in_resync;
-        assert!(allowed, "no cut may bring this about: {why:?} of {a:?}, {b:?}");
+        assert!(
+            allowed,
+            "no cut may bring this about: {why:?} of {a:?}, {b:?}"
+        );
         self.everything = why.is_some();
     }
 
     /// Waits until the secondary is being brought up to date, or has been.
     fn in_resync(&mut self) {
         self.in_resync = true;
-        let begun = |lines: &[String]| last_state(lines).is_some_and(|(state, _)| state == "SECOND").then_some(());
+        let begun = |lines: &[String]| {
+            last_state(lines)
+                .is_some_and(|(state, _)| state == "SECOND")
+                .then_some(())
+        };
         self.machines[self.other()].wait_engine("begin of a resync", begun);
         let more = self.rng.below(12);
         self.wait_acknowledged(more);
@@ -291,7 +318,9 @@ impl Story {
         // At an acknowledgement everything is flushed mostly: the moment is one of a disk's, between a write and its flush.
         let (first, count) = (self.rng.pick(who), self.rng.below(MOST_WRITES));
         self.machines[first].disk.stop_after(count);
-        let stopped = wait_for(IDLE, || self.machines[first].disk.has_stopped().then_some(()));
+        let stopped = wait_for(IDLE, || {
+            self.machines[first].disk.has_stopped().then_some(())
+        });
         if stopped.is_none() {
             self.tell("the disk had nothing to do; cut all the same");
         }
@@ -307,13 +336,19 @@ impl Story {
         }
         for &n in holding {
             let missing = self.on_disk(n, |record, root| record.missing(root, Must::Flushed));
-            assert!(missing.is_empty(), "flushed, and not on the disk of {}:\n{}", self.machines[n].name, missing.join("\n"));
+            assert!(
+                missing.is_empty(),
+                "flushed, and not on the disk of {}:\n{}",
+                self.machines[n].name,
+                missing.join("\n")
+            );
         }
     }
 
     fn boot(&mut self, who: &[usize]) {
         who.iter().for_each(|&n| self.machines[n].switch_on());
-        who.iter().for_each(|&n| drop(self.machines[n].wait_line(0, "up")));
+        who.iter()
+            .for_each(|&n| drop(self.machines[n].wait_line(0, "up")));
     }
 
     fn receive(&mut self, n: usize) {
@@ -329,11 +364,19 @@ impl Story {
     }
 
     fn engine(&mut self, n: usize, words: &str) {
-        self.machines[n].start_engine(&format!("{words} --key {KEY} --name pair --json --peer-timeout {PEER_TIMEOUT}"));
+        self.machines[n].start_engine(&format!(
+            "{words} --key {KEY} --name pair --json --peer-timeout {PEER_TIMEOUT}"
+        ));
     }
 
     fn must_be_ready(&self, n: usize) {
-        assert_eq!(self.wait_started(n), None, "{} is refused: {:#?}", self.machines[n].name, self.machines[n].engine_said());
+        assert_eq!(
+            self.wait_started(n),
+            None,
+            "{} is refused: {:#?}",
+            self.machines[n].name,
+            self.machines[n].engine_said()
+        );
     }
 
     /// Waits until an engine is ready; its exit code if it ended instead.
@@ -349,14 +392,22 @@ impl Story {
         self.lead = lead;
         self.foresee();
         let other = self.other();
-        if exit_code(&self.machines[other].engine_said()).is_some() || !has_engine(&self.machines[other]) {
+        if exit_code(&self.machines[other].engine_said()).is_some()
+            || !has_engine(&self.machines[other])
+        {
             self.receive(other);
         }
         self.mount(lead, "");
         if let Some(code) = self.wait_started(lead) {
             let said = self.machines[lead].engine_said();
-            let why = said.iter().any(|line| line.contains("went down while both were in sync"));
-            assert!(code == 3 && why, "{} does not lead: {said:#?}", self.machines[lead].name);
+            let why = said
+                .iter()
+                .any(|line| line.contains("went down while both were in sync"));
+            assert!(
+                code == 3 && why,
+                "{} does not lead: {said:#?}",
+                self.machines[lead].name
+            );
             self.tell("refused: the other one has everything, and leads");
             self.machines[other].kill_engine();
             self.lead = other;
@@ -368,13 +419,19 @@ impl Story {
 
     fn wait_in_sync(&self) {
         for (n, wanted) in [(self.other(), "SECOND"), (self.lead, "PRIM")] {
-            let is = |lines: &[String]| last_state(lines).is_some_and(|(state, data)| state == wanted && data == "uptodate");
+            let is = |lines: &[String]| {
+                last_state(lines).is_some_and(|(state, data)| state == wanted && data == "uptodate")
+            };
             self.machines[n].wait_engine(wanted, |lines| is(lines).then_some(()));
         }
     }
 
     fn wait_alone(&self) {
-        let alone = |lines: &[String]| last_state(lines).is_some_and(|(state, _)| state == "ALONE").then_some(());
+        let alone = |lines: &[String]| {
+            last_state(lines)
+                .is_some_and(|(state, _)| state == "ALONE")
+                .then_some(())
+        };
         self.machines[self.lead].wait_engine("ALONE", alone);
     }
 
@@ -382,11 +439,16 @@ impl Story {
     /// table says so.
     fn must_be_as_foreseen(&self) {
         let said = self.machines[self.lead].engine_said();
-        let scope = |line: &&String| line.contains("\"reason_code\":\"resync\"") && line.contains(" is compared");
+        let scope = |line: &&String| {
+            line.contains("\"reason_code\":\"resync\"") && line.contains(" is compared")
+        };
         let last = said.iter().rev().find(scope);
         let changed = last.is_some_and(|line| line.contains("what changed is compared"));
         assert_eq!(changed, !self.everything, "compared: {last:?}");
-        assert!(!said.iter().any(|line| line.contains("everything=true")), "everything was marked");
+        assert!(
+            !said.iter().any(|line| line.contains("everything=true")),
+            "everything was marked"
+        );
         if self.everything {
             self.tell("everything was compared: a session was cut while its number was noted");
         }
@@ -421,7 +483,10 @@ impl Story {
         let mark = lead.mark();
         lead.tell("run sync pair --json --timeout 170s");
         let ran = lead.wait_line(mark, "ran");
-        assert!(ran.starts_with("0 ") && ran.contains("\"synced\":true"), "sync: {ran}");
+        assert!(
+            ran.starts_with("0 ") && ran.contains("\"synced\":true"),
+            "sync: {ran}"
+        );
     }
 
     /// The application rests, everything is flushed, and the disks are looked at. What is missing of what must be there.
@@ -440,13 +505,18 @@ impl Story {
     /// Compares what is surely on both disks, and looks for what must be there.
     fn judge(&mut self, must: Must) -> Vec<String> {
         let [a, b] = [0, 1].map(|n| self.mount_copy(n));
-        let ignore = Ignore { mtime: false, holes: true };
+        let ignore = Ignore {
+            mtime: false,
+            holes: true,
+        };
         let found = differences(&self.view(0, &a), &self.view(1, &b), &ignore);
         assert!(found.is_empty(), "the disks differ:\n{}", found.join("\n"));
         let root = self.view(0, &a);
         let missing = self.record().missing(&root, must);
         self.record().settle(&root);
-        [(0, a), (1, b)].into_iter().for_each(|(n, at)| self.unmount(n, &at));
+        [(0, a), (1, b)]
+            .into_iter()
+            .for_each(|(n, at)| self.unmount(n, &at));
         missing
     }
 
@@ -463,12 +533,21 @@ impl Story {
         fs::create_dir_all(&at).expect("create a mount point");
         let image = at.with_extension("img");
         self.machines[n].disk.save(&image).expect("write the image");
-        self.machines[n].host.run([Path::new("mount"), Path::new("-o"), Path::new("loop"), &image, &at]);
+        self.machines[n].host.run([
+            Path::new("mount"),
+            Path::new("-o"),
+            Path::new("loop"),
+            &image,
+            &at,
+        ]);
         at
     }
 
     fn view(&self, n: usize, at: &Path) -> PathBuf {
-        self.machines[n].host.view(at).join(Path::new(DATA).file_name().expect("it has a name"))
+        self.machines[n]
+            .host
+            .view(at)
+            .join(Path::new(DATA).file_name().expect("it has a name"))
     }
 
     fn unmount(&self, n: usize, at: &Path) {
@@ -478,7 +557,10 @@ impl Story {
 }
 
 fn has_engine(machine: &Machine) -> bool {
-    machine.engine_said().iter().any(|line| line.starts_with("said "))
+    machine
+        .engine_said()
+        .iter()
+        .any(|line| line.starts_with("said "))
 }
 
 /// A disk with a file system, and with the data of the first primary.
@@ -491,12 +573,28 @@ fn new_disk(dir: &Path, with_data: bool, seed: u64) -> Disk {
         fs::create_dir(data.join("storm")).expect("create a directory");
         grow(&data.join("storm"), SHAPE, seed);
     }
-    fs::File::create(&image).and_then(|file| file.set_len(DISK << 20)).expect("size the image");
+    fs::File::create(&image)
+        .and_then(|file| file.set_len(DISK << 20))
+        .expect("size the image");
     let mut mkfs = std::process::Command::new("mkfs.ext4");
     // Nothing that the kernel would do later by itself.
-    mkfs.args(["-q", "-F", "-b", "4096", "-E", "lazy_itable_init=0,lazy_journal_init=0", "-d"]).arg(&tree).arg(&image);
+    mkfs.args([
+        "-q",
+        "-F",
+        "-b",
+        "4096",
+        "-E",
+        "lazy_itable_init=0,lazy_journal_init=0",
+        "-d",
+    ])
+    .arg(&tree)
+    .arg(&image);
     let output = mkfs.output().expect("run mkfs.ext4");
-    assert!(output.status.success(), "mkfs.ext4: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "mkfs.ext4: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let disk = Disk::from_image(&image).expect("read the image");
     crate::lab::remove_tree(&tree);
     fs::remove_file(&image).expect("remove the image");

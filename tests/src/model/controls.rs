@@ -36,7 +36,10 @@ fn two_plain_directories_agree() {
     let ops = generate(&mut Rng::new(seed("model")), 3000);
     let mut n = 0;
     must_agree(&ops, || fresh([&roots[0], &roots[1]], &hand, &mut n));
-    let ignore = Ignore { mtime: true, ..Ignore::default() };
+    let ignore = Ignore {
+        mtime: true,
+        ..Ignore::default()
+    };
     assert_eq!(differences(&roots[0], &roots[1], &ignore), [""; 0]);
     let names = fs::read_dir(roots[0].join("run1")).unwrap().count();
     assert!(names > 1, "the operations left nothing behind");
@@ -55,5 +58,8 @@ fn a_file_system_that_lacks_something_is_found() {
     let mut n = 0;
     let found = first_disagreement(&ops, || fresh([&plain, &memory], &hand, &mut n));
     fs::remove_dir_all(&memory).unwrap();
-    eprintln!("found, as it must be: {}", found.expect("tmpfs and ext4 differ"));
+    eprintln!(
+        "found, as it must be: {}",
+        found.expect("tmpfs and ext4 differ")
+    );
 }

@@ -198,8 +198,14 @@ impl Op {
     /// The path the operation is about.
     pub fn path(&self) -> Option<&str> {
         match self {
-            Op::Open { path, .. } | Op::Map { path, .. } | Op::Truncate { path, .. } | Op::Unlink { path } => Some(path),
-            Op::Symlink { path, .. } | Op::Mknod { path, .. } | Op::Mkdir { path, .. } | Op::Rmdir { path } => Some(path),
+            Op::Open { path, .. }
+            | Op::Map { path, .. }
+            | Op::Truncate { path, .. }
+            | Op::Unlink { path } => Some(path),
+            Op::Symlink { path, .. }
+            | Op::Mknod { path, .. }
+            | Op::Mkdir { path, .. }
+            | Op::Rmdir { path } => Some(path),
             Op::Chmod { path, .. } | Op::Chown { path, .. } | Op::Times { path, .. } => Some(path),
             Op::SetXattr { path, .. } | Op::RemoveXattr { path, .. } => Some(path),
             Op::Rename { to, .. } | Op::Link { to, .. } => Some(to),

@@ -15,7 +15,11 @@ pub fn shrink<T: Clone>(ops: &[T], mut fails: impl FnMut(&[T]) -> bool) -> Vec<T
                 return ops;
             }
             attempts -= 1;
-            let shorter: Vec<_> = ops[..at].iter().chain(&ops[at + chunk..]).cloned().collect();
+            let shorter: Vec<_> = ops[..at]
+                .iter()
+                .chain(&ops[at + chunk..])
+                .cloned()
+                .collect();
             if fails(&shorter) {
                 ops = shorter;
             } else {
@@ -30,6 +34,8 @@ pub fn shrink<T: Clone>(ops: &[T], mut fails: impl FnMut(&[T]) -> bool) -> Vec<T
 #[test]
 fn what_is_not_needed_is_left_out() {
     let ops: Vec<u32> = (0..100).collect();
-    let short = shrink(&ops, |ops| ops.contains(&17) && ops.contains(&60) && ops.last() == Some(&99));
+    let short = shrink(&ops, |ops| {
+        ops.contains(&17) && ops.contains(&60) && ops.last() == Some(&99)
+    });
     assert_eq!(short, [17, 60, 99]);
 }

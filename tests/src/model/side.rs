@@ -16,9 +16,21 @@ pub struct User {
 
 /// Root, a member of group 2000, and a stranger.
 pub const USERS: [User; 3] = [
-    User { uid: 0, gid: 0, groups: "0" },
-    User { uid: 1001, gid: 1001, groups: "1001,2000" },
-    User { uid: 1002, gid: 1002, groups: "1002" },
+    User {
+        uid: 0,
+        gid: 0,
+        groups: "0",
+    },
+    User {
+        uid: 1001,
+        gid: 1001,
+        groups: "1001,2000",
+    },
+    User {
+        uid: 1002,
+        gid: 1002,
+        groups: "1002",
+    },
 ];
 
 /// Makes the command that runs a program where the directory can be seen.
@@ -38,20 +50,45 @@ struct Actor {
 impl Side {
     /// Starts a process of each user in `dir`, which exists. `hand` must be readable by all users.
     pub fn start(launch: Launch<'_>, hand: &Path, dir: &Path) -> Side {
-        let dir = dir.to_str().expect("the harness makes plain names").to_owned();
+        let dir = dir
+            .to_str()
+            .expect("the harness makes plain names")
+            .to_owned();
         let start = |user: &User| {
             let mut command = launch(Path::new("setpriv"));
-            command.args(["--reuid", &user.uid.to_string(), "--regid", &user.gid.to_string()]);
-            command.args(["--groups", user.groups, "--"]).arg(hand).arg("act");
-            let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("start an actor by setpriv");
+            command.args([
+                "--reuid",
+                &user.uid.to_string(),
+                "--regid",
+                &user.gid.to_string(),
+            ]);
+            command
+                .args(["--groups", user.groups, "--"])
+                .arg(hand)
+                .arg("act");
+            let mut child = command
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .spawn()
+                .expect("start an actor by setpriv");
             let ops = child.stdin.take();
             let replies = BufReader::new(child.stdout.take().expect("stdout is piped"));
-            let mut actor = Actor { child, ops, replies };
+            let mut actor = Actor {
+                child,
+                ops,
+                replies,
+            };
             let entered = actor.run(&Op::Enter { dir: dir.clone() });
-            assert!(entered.result.is_ok(), "user {} cannot enter {dir}: {entered:?}", user.uid);
+            assert!(
+                entered.result.is_ok(),
+                "user {} cannot enter {dir}: {entered:?}",
+                user.uid
+            );
             actor
         };
-        Side { actors: USERS.iter().map(start).collect() }
+        Side {
+            actors: USERS.iter().map(start).collect(),
+        }
     }
 
     /// Lets one user do one thing.
@@ -66,7 +103,9 @@ impl Actor {
         let ops = self.ops.as_mut().expect("open until dropped");
         writeln!(ops, "{line}").unwrap_or_else(|e| panic!("the actor is gone before {op:?}: {e}"));
         let mut reply = String::new();
-        self.replies.read_line(&mut reply).expect("read the actor's reply");
+        self.replies
+            .read_line(&mut reply)
+            .expect("read the actor's reply");
         serde_json::from_str(&reply).unwrap_or_else(|e| panic!("the actor died of {op:?}: {e}"))
     }
 }

@@ -13,7 +13,8 @@ impl World {
         host.app.run = host.next_run();
         host.app.state = AppState::Starting;
         let run = host.app.run;
-        self.queue.push(self.now + delay, Happening::AppStarted { node, run });
+        self.queue
+            .push(self.now + delay, Happening::AppStarted { node, run });
     }
 
     pub(super) fn app_started(&mut self, node: usize, run: u32) {
@@ -21,7 +22,8 @@ impl World {
         if app.run == run && app.state == AppState::Starting {
             app.state = AppState::Running;
             self.tell_of_app(node, Event::AppStarted);
-            self.queue.push(self.now + 5, Happening::Write { node, run });
+            self.queue
+                .push(self.now + 5, Happening::Write { node, run });
         }
     }
 
@@ -37,7 +39,8 @@ impl World {
         };
         host.app.run = host.next_run();
         let run = host.app.run;
-        self.queue.push(self.now + delay, Happening::AppStopped { node, run });
+        self.queue
+            .push(self.now + delay, Happening::AppStopped { node, run });
     }
 
     /// A process that waits for a reply cannot be ended, only an answer or the engine's death ends it.
@@ -49,7 +52,9 @@ impl World {
         if host.app.state == AppState::Stopping {
             let blocked = host.engine.as_ref().is_some_and(|engine| engine.blocks());
             if blocked || host.app.hangs {
-                return self.queue.push(self.now + 50, Happening::AppStopped { node, run });
+                return self
+                    .queue
+                    .push(self.now + 50, Happening::AppStopped { node, run });
             }
         }
         host.app.state = AppState::Down;
@@ -69,6 +74,14 @@ impl World {
     fn tell_of_app(&mut self, node: usize, event: Event) {
         let run = self.hosts[node].app.run;
         let input = Box::new(Input::Event(event));
-        self.queue.push(self.now + 1, Happening::Told { node, from: super::queue::Proc::App, run, input });
+        self.queue.push(
+            self.now + 1,
+            Happening::Told {
+                node,
+                from: super::queue::Proc::App,
+                run,
+                input,
+            },
+        );
     }
 }

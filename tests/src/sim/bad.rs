@@ -38,17 +38,39 @@ impl Bad {
 /// A lost peer is enough, whatever this node's data is.
 pub fn leads_with_anything(mut rows: Vec<Row>) -> Vec<Row> {
     let lost = |view: &View| view.presence == Presence::Lost && view.replica.current.is_some();
-    for row in rows.iter_mut().filter(|row| row.code == "asking" && row.when.words == "peer lost, may lead") {
-        row.when = Guard { words: "peer lost", test: lost };
+    for row in rows
+        .iter_mut()
+        .filter(|row| row.code == "asking" && row.when.words == "peer lost, may lead")
+    {
+        row.when = Guard {
+            words: "peer lost",
+            test: lost,
+        };
     }
-    rows.retain(|row| !["outdated", "inconsistent", "power_cut", "secondary_waits", "right_at_peer"].contains(&row.code));
+    rows.retain(|row| {
+        ![
+            "outdated",
+            "inconsistent",
+            "power_cut",
+            "secondary_waits",
+            "right_at_peer",
+        ]
+        .contains(&row.code)
+    });
     rows
 }
 
 /// Promoted without a question.
 pub fn promotes_without_asking(mut rows: Vec<Row>) -> Vec<Row> {
-    let granted: Vec<Row> = rows.iter().filter(|row| row.on == Trigger::Granted).copied().collect();
-    for row in rows.iter_mut().filter(|row| row.code == "asking" && row.to == Some(Phase::Asking)) {
+    let granted: Vec<Row> = rows
+        .iter()
+        .filter(|row| row.on == Trigger::Granted)
+        .copied()
+        .collect();
+    for row in rows
+        .iter_mut()
+        .filter(|row| row.code == "asking" && row.to == Some(Phase::Asking))
+    {
         (row.to, row.actions) = (granted[0].to, &[Action::CreateSet, Action::PromoteEngine]);
     }
     rows

@@ -77,7 +77,18 @@ pub(super) struct Engine {
 impl Engine {
     fn new(run: u32, part: Part, now: Moment) -> Engine {
         let (silence, ticked) = (Duration::ZERO, now);
-        Engine { run, up: false, part, accepts: true, errors: false, session: 0, sent: 0, expected: 1, silence, ticked }
+        Engine {
+            run,
+            up: false,
+            part,
+            accepts: true,
+            errors: false,
+            session: 0,
+            sent: 0,
+            expected: 1,
+            silence,
+            ticked,
+        }
     }
 
     pub fn leads(&self) -> bool {
@@ -102,9 +113,17 @@ impl Engine {
 
     /// What it says of itself.
     pub fn report(&self) -> Report {
-        let report = Report { session: self.session != 0, in_sync: self.in_sync(), ..Report::default() };
+        let report = Report {
+            session: self.session != 0,
+            in_sync: self.in_sync(),
+            ..Report::default()
+        };
         match &self.part {
-            Part::Primary(primary) => primary.report(Report { primary: true, serving: self.up, ..report }),
+            Part::Primary(primary) => primary.report(Report {
+                primary: true,
+                serving: self.up,
+                ..report
+            }),
             Part::Secondary(secondary) => secondary.report(report),
         }
     }
@@ -126,7 +145,11 @@ impl World {
     }
 
     pub(super) fn has_session(&self, node: usize, session: u32) -> bool {
-        node < 2 && self.hosts[node].engine.as_ref().is_some_and(|engine| engine.session == session)
+        node < 2
+            && self.hosts[node]
+                .engine
+                .as_ref()
+                .is_some_and(|engine| engine.session == session)
     }
 
     fn start_engine(&mut self, node: usize, part: Part, after: u64) {
@@ -136,7 +159,8 @@ impl World {
         let run = host.next_run();
         host.engine_run = run;
         host.engine = Some(Engine::new(run, part, now));
-        self.queue.push(self.now + after, Happening::EngineUp { node, run });
+        self.queue
+            .push(self.now + after, Happening::EngineUp { node, run });
     }
 
     pub(super) fn start_secondary(&mut self, node: usize, keeps: bool) {
@@ -150,21 +174,34 @@ impl World {
 
     /// Its news.
     pub(super) fn tell(&mut self, node: usize) {
-        let Some(report) = self.hosts[node].engine.as_ref().map(Engine::report) else { return };
+        let Some(report) = self.hosts[node].engine.as_ref().map(Engine::report) else {
+            return;
+        };
         self.tell_daemon(node, Input::Engine(report));
     }
 
     fn tell_daemon(&mut self, node: usize, input: Input) {
         let (run, input) = (self.hosts[node].engine_run, Box::new(input));
-        self.queue.push(self.now + LOCAL, Happening::Told { node, from: Proc::Engine, run, input });
+        self.queue.push(
+            self.now + LOCAL,
+            Happening::Told {
+                node,
+                from: Proc::Engine,
+                run,
+                input,
+            },
+        );
     }
 
     pub(super) fn engine_up(&mut self, node: usize, run: u32) {
         let now = self.hosts[node].clock.moment(self.now);
-        let Some(engine) = self.engine(node).filter(|engine| engine.run == run) else { return };
+        let Some(engine) = self.engine(node).filter(|engine| engine.run == run) else {
+            return;
+        };
         (engine.up, engine.ticked) = (true, now);
         self.tell(node);
-        self.queue.push(self.now + 1, Happening::EngineTick { node, run });
+        self.queue
+            .push(self.now + 1, Happening::EngineTick { node, run });
     }
 
     /// Gone, whoever ended it: the kernel closes its connection.
@@ -173,7 +210,14 @@ impl World {
             && engine.session != 0
         {
             let network = self.best_network();
-            self.send(node, 1 - node, network, Body::Closed { session: engine.session });
+            self.send(
+                node,
+                1 - node,
+                network,
+                Body::Closed {
+                    session: engine.session,
+                },
+            );
         }
     }
 
@@ -181,13 +225,18 @@ impl World {
     pub(super) fn engine_dies(&mut self, node: usize) {
         if self.hosts[node].engine.is_some() {
             self.drop_engine(node);
-            self.tell_daemon(node, Input::EngineEnded(Some((Cause::Failed, "killed".into()))));
+            self.tell_daemon(
+                node,
+                Input::EngineEnded(Some((Cause::Failed, "killed".into()))),
+            );
         }
     }
 
     /// A secondary ends its session: nothing that it brings is taken or acknowledged any more.
     pub(super) fn end_session(&mut self, node: usize) {
-        let Some(engine) = self.engine(node) else { return };
+        let Some(engine) = self.engine(node) else {
+            return;
+        };
         let session = std::mem::take(&mut engine.session);
         if let Part::Secondary(secondary) = &mut engine.part {
             secondary.in_sync = false;
@@ -200,7 +249,9 @@ impl World {
     }
 
     pub(super) fn seal(&mut self, node: usize) {
-        let Some(engine) = self.engine(node) else { return };
+        let Some(engine) = self.engine(node) else {
+            return;
+        };
         if engine.follows() {
             self.end_session(node);
             self.hosts[node].engine = None;
@@ -212,13 +263,24 @@ impl World {
 
     pub(super) fn say(&mut self, node: usize, frame: Frame) {
         let network = self.best_network();
-        let Some(engine) = self.engine(node) else { return };
+        let Some(engine) = self.engine(node) else {
+            return;
+        };
         if engine.session == 0 {
             return;
         }
         engine.sent += 1;
         let (session, number) = (engine.session, engine.sent);
-        self.send(node, 1 - node, network, Body::Stream { session, number, frame });
+        self.send(
+            node,
+            1 - node,
+            network,
+            Body::Stream {
+                session,
+                number,
+                frame,
+            },
+        );
     }
 
     pub(super) fn engine_tick(&mut self, node: usize, run: u32) {
@@ -226,14 +288,17 @@ impl World {
         let host = &mut self.hosts[node];
         let now = host.clock.moment(self.now);
         let next = host.clock.world(profile.pulse);
-        let Some(engine) = host.engine.as_mut().filter(|engine| engine.run == run) else { return };
+        let Some(engine) = host.engine.as_mut().filter(|engine| engine.run == run) else {
+            return;
+        };
         let passed = now.saturating_sub(engine.ticked);
         engine.ticked = now;
         // Our own pause is not the peer's.
         engine.silence += passed.min(profile.pulse * 2);
         let silent = engine.session != 0 && engine.silence >= profile.degrade;
         let leads = engine.leads();
-        self.queue.push(self.now + next, Happening::EngineTick { node, run });
+        self.queue
+            .push(self.now + next, Happening::EngineTick { node, run });
         if self.rng.one_in(64) {
             self.hosts[node].disk.data.flush();
         }
@@ -263,10 +328,17 @@ impl World {
                 true => self.lose(node, "connection closed"),
                 false => self.end_session(node),
             },
-            Body::Stream { session, number, .. } if session == engine.session && number > engine.expected => {
-                self.queue.push(self.now + 3, Happening::Packet(Box::new(packet)));
+            Body::Stream {
+                session, number, ..
+            } if session == engine.session && number > engine.expected => {
+                self.queue
+                    .push(self.now + 3, Happening::Packet(Box::new(packet)));
             }
-            Body::Stream { session, number, frame } if session == engine.session && number == engine.expected => {
+            Body::Stream {
+                session,
+                number,
+                frame,
+            } if session == engine.session && number == engine.expected => {
                 engine.expected += 1;
                 engine.silence = Duration::ZERO;
                 match engine.leads() {
@@ -277,8 +349,15 @@ impl World {
             Body::Stream { session, .. } if session != engine.session => {
                 self.send(node, packet.from, packet.network, Body::Closed { session });
             }
-            Body::Answer { run: to, next, answer, .. } if to == run => self.engine_asks(node, AskEvent::Peer(next, answer)),
-            Body::Witness { run: to, reply, .. } if to == run => self.engine_asks(node, AskEvent::Witness((*reply).clone())),
+            Body::Answer {
+                run: to,
+                next,
+                answer,
+                ..
+            } if to == run => self.engine_asks(node, AskEvent::Peer(next, answer)),
+            Body::Witness { run: to, reply, .. } if to == run => {
+                self.engine_asks(node, AskEvent::Witness((*reply).clone()))
+            }
             Body::Pong { run: to, .. } if to == run => self.engine_asks(node, AskEvent::Pong),
             _ => {}
         }
@@ -293,9 +372,18 @@ impl World {
             return;
         }
         self.queue.push(next, Happening::Write { node, run });
-        let Some(engine) = host.engine.as_mut() else { return };
-        let Part::Primary(primary) = &mut engine.part else { return };
-        if !engine.up || !engine.accepts || primary.sealing || primary.pending.len() >= 6 || self.ops >= super::host::MOST_OPS {
+        let Some(engine) = host.engine.as_mut() else {
+            return;
+        };
+        let Part::Primary(primary) = &mut engine.part else {
+            return;
+        };
+        if !engine.up
+            || !engine.accepts
+            || primary.sealing
+            || primary.pending.len() >= 6
+            || self.ops >= super::host::MOST_OPS
+        {
             return;
         }
         let op = self.ops;
@@ -315,7 +403,9 @@ impl World {
         }
         let parted = self.may_part();
         let data = self.data();
-        self.log.detail(self.now, name(node), || format!("acknowledges {op}{}", if fsync { " (fsync)" } else { "" }));
+        self.log.detail(self.now, name(node), || {
+            format!("acknowledges {op}{}", if fsync { " (fsync)" } else { "" })
+        });
         let broken = self.ledger.acknowledge(node, op, fsync, data, parted);
         self.broken(node, broken);
     }

@@ -24,24 +24,50 @@ impl World {
         }
         self.trouble = self.trouble.max(self.now);
         match fault {
-            Fault::Cut { networks, directions, length } => self.cut(networks, directions, Some(length)),
-            Fault::CutThird { nodes, directions, length } => {
+            Fault::Cut {
+                networks,
+                directions,
+                length,
+            } => self.cut(networks, directions, Some(length)),
+            Fault::CutThird {
+                nodes,
+                directions,
+                length,
+            } => {
                 for node in (0..2).filter(|node| nodes >> node & 1 == 1) {
                     self.net.third_cut[node] |= directions;
                 }
                 self.back_after(length);
             }
-            Fault::Flap { period, times, directions } => {
+            Fault::Flap {
+                period,
+                times,
+                directions,
+            } => {
                 self.net.change += 1;
                 let change = self.net.change;
                 self.flap(change, times * 2, directions, period);
             }
-            Fault::Storm { loss, double, slow, length } => {
+            Fault::Storm {
+                loss,
+                double,
+                slow,
+                length,
+            } => {
                 (self.net.loss, self.net.double, self.net.slow) = (loss, double, slow);
                 self.net.calm_change += 1;
-                self.queue.push(self.now + length, Happening::CalmDown { change: self.net.calm_change });
+                self.queue.push(
+                    self.now + length,
+                    Happening::CalmDown {
+                        change: self.net.calm_change,
+                    },
+                );
             }
-            Fault::Pause { node, process, length } => {
+            Fault::Pause {
+                node,
+                process,
+                length,
+            } => {
                 let until = self.now + length;
                 self.trouble = self.trouble.max(until);
                 for (at, paused) in self.hosts[node].paused.iter_mut().enumerate() {
@@ -50,15 +76,32 @@ impl World {
                     }
                 }
             }
-            Fault::PauseThird { length } => self.third.paused = self.third.paused.max(self.now + length),
-            Fault::Kill { node, process: Proc::Daemon } => self.kill_daemon(node, true),
-            Fault::Kill { node, process: Proc::Engine } => self.engine_dies(node),
-            Fault::Kill { node, process: Proc::App } | Fault::AppFails { node } => self.app_fails(node),
+            Fault::PauseThird { length } => {
+                self.third.paused = self.third.paused.max(self.now + length)
+            }
+            Fault::Kill {
+                node,
+                process: Proc::Daemon,
+            } => self.kill_daemon(node, true),
+            Fault::Kill {
+                node,
+                process: Proc::Engine,
+            } => self.engine_dies(node),
+            Fault::Kill {
+                node,
+                process: Proc::App,
+            }
+            | Fault::AppFails { node } => self.app_fails(node),
             Fault::KillBoth { node } => {
                 self.engine_dies(node);
                 self.kill_daemon(node, true);
             }
-            Fault::Off { node, loses, put_back, back } => {
+            Fault::Off {
+                node,
+                loses,
+                put_back,
+                back,
+            } => {
                 self.power_off(node, loses, put_back);
                 self.queue.push(self.now + back, Happening::Boot { node });
             }
@@ -75,7 +118,8 @@ impl World {
             }
             Fault::DieAtRecord { node, after, back } => {
                 self.hosts[node].die = Some(if after { DieAt::After } else { DieAt::Before });
-                self.queue.push(self.now + back + 1000, Happening::Boot { node });
+                self.queue
+                    .push(self.now + back + 1000, Happening::Boot { node });
             }
             Fault::ThirdOff { blank, length } => {
                 self.third.up = false;
@@ -89,21 +133,42 @@ impl World {
                 self.hosts[node].clock.change(now, rate, jump);
             }
             Fault::AppHangs { node } => self.hosts[node].app.hangs = true,
-            Fault::Check { node, wants, length } => {
-                self.queue.push(self.now, Happening::Check { node, wants: Some(wants) });
-                self.queue.push(self.now + length, Happening::Check { node, wants: None });
+            Fault::Check {
+                node,
+                wants,
+                length,
+            } => {
+                self.queue.push(
+                    self.now,
+                    Happening::Check {
+                        node,
+                        wants: Some(wants),
+                    },
+                );
+                self.queue
+                    .push(self.now + length, Happening::Check { node, wants: None });
             }
-            Fault::Order { node, command } => self.queue.push(self.now, Happening::Order { node, command }),
+            Fault::Order { node, command } => self
+                .queue
+                .push(self.now, Happening::Order { node, command }),
             Fault::StopAll => {
                 for node in 0..2 {
-                    self.queue.push(self.now, Happening::Order { node, command: Command::StopAll });
+                    self.queue.push(
+                        self.now,
+                        Happening::Order {
+                            node,
+                            command: Command::StopAll,
+                        },
+                    );
                 }
             }
         }
     }
 
     fn cut(&mut self, networks: u8, directions: u8, length: Option<Ms>) {
-        for network in (0..self.net.networks).filter(|network| networks >> network & 1 == 1 || self.net.networks == 1) {
+        for network in (0..self.net.networks)
+            .filter(|network| networks >> network & 1 == 1 || self.net.networks == 1)
+        {
             self.net.cut[network] |= directions;
         }
         if let Some(length) = length {
@@ -113,13 +178,19 @@ impl World {
 
     fn back_after(&mut self, length: Ms) {
         self.net.change += 1;
-        self.queue.push(self.now + length, Happening::LinkBack { change: self.net.change });
+        self.queue.push(
+            self.now + length,
+            Happening::LinkBack {
+                change: self.net.change,
+            },
+        );
     }
 
     /// The latest cut is over, and with it all earlier ones.
     pub(super) fn links_back(&mut self, change: u32) {
         if change == self.net.change {
-            self.log.story(self.now, "network", || "all links carry again".into());
+            self.log
+                .story(self.now, "network", || "all links carry again".into());
             (self.net.cut, self.net.third_cut) = Default::default();
             self.trouble = self.trouble.max(self.now);
         }
@@ -132,8 +203,18 @@ impl World {
         self.trouble = self.trouble.max(self.now);
         let down = left.is_multiple_of(2);
         self.net.cut = [if down { mask & BOTH } else { 0 }; super::net::NETWORKS];
-        self.log.story(self.now, "network", || format!("flaps: {}", if down { "cut" } else { "carries" }));
-        self.queue.push(self.now + period, Happening::Flap { change, left: left - 1, mask, period });
+        self.log.story(self.now, "network", || {
+            format!("flaps: {}", if down { "cut" } else { "carries" })
+        });
+        self.queue.push(
+            self.now + period,
+            Happening::Flap {
+                change,
+                left: left - 1,
+                mask,
+                period,
+            },
+        );
     }
 
     pub(super) fn calm_down(&mut self, change: u32) {
@@ -154,35 +235,90 @@ fn arrow(directions: u8, there: &str, back: &str, both: &str) -> String {
 
 fn describe(fault: Fault) -> String {
     match fault {
-        Fault::Cut { networks, directions, .. } => {
-            let which = if networks == 3 { "all networks".into() } else { format!("network {}", networks >> 1) };
-            format!("{which} cut, {}", arrow(directions, "node1 → node2", "node2 → node1", "both directions"))
+        Fault::Cut {
+            networks,
+            directions,
+            ..
+        } => {
+            let which = if networks == 3 {
+                "all networks".into()
+            } else {
+                format!("network {}", networks >> 1)
+            };
+            format!(
+                "{which} cut, {}",
+                arrow(
+                    directions,
+                    "node1 → node2",
+                    "node2 → node1",
+                    "both directions"
+                )
+            )
         }
-        Fault::CutThird { nodes, directions, .. } => {
+        Fault::CutThird {
+            nodes, directions, ..
+        } => {
             let who = ["node1", "node2", "both nodes"][usize::from(nodes.clamp(1, 3)) - 1];
-            format!("{who} cut off from the third machine, {}", arrow(directions, "to it", "from it", "both directions"))
+            format!(
+                "{who} cut off from the third machine, {}",
+                arrow(directions, "to it", "from it", "both directions")
+            )
         }
         Fault::Flap { .. } => "the networks begin to flap".into(),
-        Fault::Storm { loss, double, slow, .. } => format!("packets lost {loss} ‰, doubled {double} ‰, late by up to {slow} ms"),
-        Fault::Pause { node, process: Some(process), length } => {
-            format!("{} of {} stands still for {length} ms", word(process), name(node))
+        Fault::Storm {
+            loss, double, slow, ..
+        } => format!("packets lost {loss} ‰, doubled {double} ‰, late by up to {slow} ms"),
+        Fault::Pause {
+            node,
+            process: Some(process),
+            length,
+        } => {
+            format!(
+                "{} of {} stands still for {length} ms",
+                word(process),
+                name(node)
+            )
         }
-        Fault::Pause { node, process: None, length } => format!("{} stands still for {length} ms", name(node)),
+        Fault::Pause {
+            node,
+            process: None,
+            length,
+        } => format!("{} stands still for {length} ms", name(node)),
         Fault::PauseThird { length } => format!("the third machine stands still for {length} ms"),
         Fault::Kill { node, process } => format!("{} of {} is killed", word(process), name(node)),
         Fault::KillBoth { node } => format!("daemon and engine of {} are killed", name(node)),
-        Fault::Off { node, put_back: true, .. } => format!("{} loses its power, and its disk is put back in time", name(node)),
-        Fault::Off { node, loses: true, .. } => format!("{} loses its power and what was not flushed", name(node)),
+        Fault::Off {
+            node,
+            put_back: true,
+            ..
+        } => format!(
+            "{} loses its power, and its disk is put back in time",
+            name(node)
+        ),
+        Fault::Off {
+            node, loses: true, ..
+        } => format!("{} loses its power and what was not flushed", name(node)),
         Fault::Off { node, .. } => format!("{} goes down, everything flushed", name(node)),
         Fault::BothOff { .. } => "both nodes lose their power and what was not flushed".into(),
         Fault::Snapshot { node } => format!("a snapshot of {}'s disk is taken", name(node)),
-        Fault::DieAtRecord { node, .. } => format!("{} will lose its power when it records next", name(node)),
-        Fault::ThirdOff { blank: true, .. } => "the third machine is down, and its disk is lost".into(),
+        Fault::DieAtRecord { node, .. } => {
+            format!("{} will lose its power when it records next", name(node))
+        }
+        Fault::ThirdOff { blank: true, .. } => {
+            "the third machine is down, and its disk is lost".into()
+        }
         Fault::ThirdOff { .. } => "the third machine is down".into(),
-        Fault::Clock { node, rate, jump } => format!("the clock of {} runs at {rate} ‰ and jumps {jump} ms ahead", name(node)),
+        Fault::Clock { node, rate, jump } => format!(
+            "the clock of {} runs at {rate} ‰ and jumps {jump} ms ahead",
+            name(node)
+        ),
         Fault::AppFails { node } => format!("the application of {} ends", name(node)),
-        Fault::AppHangs { node } => format!("the application of {} will not stop when asked", name(node)),
-        Fault::Check { node, wants, .. } => format!("a check on {} fails and wants {wants:?}", name(node)),
+        Fault::AppHangs { node } => {
+            format!("the application of {} will not stop when asked", name(node))
+        }
+        Fault::Check { node, wants, .. } => {
+            format!("a check on {} fails and wants {wants:?}", name(node))
+        }
         Fault::Order { .. } | Fault::StopAll => "an operator's order".into(),
     }
 }

@@ -23,7 +23,11 @@ pub(super) struct Clock {
 
 impl Clock {
     pub fn new(base: u64) -> Clock {
-        Clock { base, since: 0, rate: 1000 }
+        Clock {
+            base,
+            since: 0,
+            rate: 1000,
+        }
     }
 
     fn micros(&self, now: Ms) -> u64 {
@@ -126,11 +130,18 @@ impl Host {
             up: false,
             boot: 0,
             clock: Clock::new(base),
-            disk: Disk { failover: true, ..Disk::default() },
+            disk: Disk {
+                failover: true,
+                ..Disk::default()
+            },
             snapshot: None,
             daemon: None,
             engine: None,
-            app: App { run: 0, state: AppState::Down, hangs: false },
+            app: App {
+                run: 0,
+                state: AppState::Down,
+                hangs: false,
+            },
             runs: 0,
             engine_run: 0,
             paused: [0; 3],

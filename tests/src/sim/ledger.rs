@@ -61,7 +61,14 @@ impl Ledger {
 
     /// The application was told that `op` is done. `parted`: nothing prevents two histories, and the nodes do not hear
     /// each other.
-    pub fn acknowledge(&mut self, node: usize, op: u32, fsynced: bool, data: [Data; 2], parted: bool) -> Option<(Rule, Ops)> {
+    pub fn acknowledge(
+        &mut self,
+        node: usize,
+        op: u32,
+        fsynced: bool,
+        data: [Data; 2],
+        parted: bool,
+    ) -> Option<(Rule, Ops)> {
         let bit: Ops = 1 << op;
         self.acknowledged |= bit;
         if fsynced {
@@ -73,7 +80,11 @@ impl Ledger {
         }
         for (at, data) in data.iter().enumerate() {
             if self.counted[at] || at == node {
-                let there = if fsynced { data.stable } else { data.has & self.solid[at] };
+                let there = if fsynced {
+                    data.stable
+                } else {
+                    data.has & self.solid[at]
+                };
                 self.good[at] |= bit & there;
             }
         }
@@ -116,7 +127,13 @@ impl Ledger {
     }
 
     /// A copy is being overwritten by the other node's. `keeps`: what only it has is put aside.
-    pub fn overwritten(&mut self, node: usize, old: Ops, new: Ops, keeps: bool) -> Option<(Rule, Ops)> {
+    pub fn overwritten(
+        &mut self,
+        node: usize,
+        old: Ops,
+        new: Ops,
+        keeps: bool,
+    ) -> Option<(Rule, Ops)> {
         self.counted[node] = false;
         self.good[node] = 0;
         self.torn[node] = true;
@@ -164,7 +181,16 @@ mod controls {
     use super::*;
 
     fn data(first: Ops, second: Ops) -> [Data; 2] {
-        [Data { has: first, stable: first }, Data { has: second, stable: second }]
+        [
+            Data {
+                has: first,
+                stable: first,
+            },
+            Data {
+                has: second,
+                stable: second,
+            },
+        ]
     }
 
     /// Node 0 leads, node 1 is in sync, operation 0 is on both.
@@ -197,7 +223,10 @@ mod controls {
         let mut ledger = pair();
         assert_eq!(ledger.begins(1, 1, false), None);
         assert_eq!(ledger.acknowledge(1, 1, false, data(1, 3), false), None);
-        assert_eq!(ledger.acknowledge(0, 2, false, data(5, 3), false), Some((Rule::TwoHistories, 2)));
+        assert_eq!(
+            ledger.acknowledge(0, 2, false, data(5, 3), false),
+            Some((Rule::TwoHistories, 2))
+        );
     }
 
     #[test]

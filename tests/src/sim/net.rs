@@ -31,7 +31,16 @@ pub(super) struct Net {
 
 impl Net {
     pub fn new(networks: usize) -> Net {
-        Net { networks, cut: [0; NETWORKS], third_cut: [0; 2], loss: 0, double: 0, slow: 0, change: 0, calm_change: 0 }
+        Net {
+            networks,
+            cut: [0; NETWORKS],
+            third_cut: [0; 2],
+            loss: 0,
+            double: 0,
+            slow: 0,
+            change: 0,
+            calm_change: 0,
+        }
     }
 
     pub fn heal(&mut self) {
@@ -59,7 +68,9 @@ impl Net {
 impl World {
     /// Sends; what the network does to it is decided here and when it arrives.
     pub(super) fn send(&mut self, from: usize, to: usize, network: usize, body: Body) {
-        if from < 2 && !self.hosts[from].up || !self.net.carries(from, to, network) && !matches!(body, Body::Stream { .. }) {
+        if from < 2 && !self.hosts[from].up
+            || !self.net.carries(from, to, network) && !matches!(body, Body::Stream { .. })
+        {
             return;
         }
         let reliable = matches!(body, Body::Stream { .. });
@@ -75,7 +86,12 @@ impl World {
             if self.net.slow > 0 && self.rng.one_in(4) {
                 delay += self.rng.below(self.net.slow);
             }
-            let packet = Box::new(Packet { from, to, network, body: body.clone() });
+            let packet = Box::new(Packet {
+                from,
+                to,
+                network,
+                body: body.clone(),
+            });
             self.queue.push(self.now + delay, Happening::Packet(packet));
         }
     }
@@ -89,11 +105,15 @@ impl World {
 
     /// A stream goes over the first network that carries both ways, as a new connection would.
     pub(super) fn best_network(&self) -> usize {
-        (0..self.net.networks).find(|&network| self.net.cut[network] == 0).unwrap_or(0)
+        (0..self.net.networks)
+            .find(|&network| self.net.cut[network] == 0)
+            .unwrap_or(0)
     }
 
     pub(super) fn arrive(&mut self, packet: Box<Packet>) {
-        let Packet { from, to, network, .. } = *packet;
+        let Packet {
+            from, to, network, ..
+        } = *packet;
         if !self.net.carries(from, to, network) {
             if let Body::Stream { session, .. } = packet.body
                 && self.has_session(from, session)
@@ -110,8 +130,14 @@ impl World {
             return;
         }
         let process = match &packet.body {
-            Body::Beat(_) | Body::Facts { .. } | Body::FactsHeard { .. } | Body::Question { .. } | Body::Word { .. } => 0,
-            Body::Answer { asker, .. } | Body::Witness { asker, .. } | Body::Pong { asker, .. } => *asker as usize,
+            Body::Beat(_)
+            | Body::Facts { .. }
+            | Body::FactsHeard { .. }
+            | Body::Question { .. }
+            | Body::Word { .. } => 0,
+            Body::Answer { asker, .. } | Body::Witness { asker, .. } | Body::Pong { asker, .. } => {
+                *asker as usize
+            }
             _ => 1,
         };
         let until = self.hosts[to].paused[process];

@@ -13,12 +13,20 @@ pub(super) const BOUND: Ms = 12_000;
 /// Between looks.
 const LOOK: Ms = 100;
 /// Codes that ask for an operator.
-const OPERATOR: [&str; 5] = ["split", "unusable", "unrelated", "first_start", "split_serving"];
+const OPERATOR: [&str; 5] = [
+    "split",
+    "unusable",
+    "unrelated",
+    "first_start",
+    "split_serving",
+];
 
 impl World {
     /// Everything works again.
     pub(super) fn repair(&mut self) {
-        self.log.story(self.now, "repair", || "all links, machines and processes work again".into());
+        self.log.story(self.now, "repair", || {
+            "all links, machines and processes work again".into()
+        });
         self.net.heal();
         self.third.up = true;
         self.trouble = self.now;
@@ -31,22 +39,33 @@ impl World {
             host.disk.wanted = true;
             let (up, boot) = (host.up, host.boot);
             if !up {
-                self.queue.push(self.now + 1 + self.rng.below(300), Happening::Boot { node });
+                self.queue
+                    .push(self.now + 1 + self.rng.below(300), Happening::Boot { node });
             } else if self.hosts[node].daemon.is_none() {
-                self.queue.push(self.now + 1, Happening::DaemonStart { node, boot });
+                self.queue
+                    .push(self.now + 1, Happening::DaemonStart { node, boot });
             }
         }
     }
 
     /// What stands still goes on when its time has come.
     pub(super) fn wait_for_pauses(&mut self) {
-        let paused = self.hosts.iter().flat_map(|host| host.paused).chain([self.third.paused]).max().unwrap_or(0);
+        let paused = self
+            .hosts
+            .iter()
+            .flat_map(|host| host.paused)
+            .chain([self.third.paused])
+            .max()
+            .unwrap_or(0);
         self.run(self.now.max(paused));
         self.trouble = self.now;
     }
 
     fn phase(&self, node: usize) -> Option<Phase> {
-        self.hosts[node].daemon.as_ref().map(|daemon| daemon.controller.machine().phase())
+        self.hosts[node]
+            .daemon
+            .as_ref()
+            .map(|daemon| daemon.controller.machine().phase())
     }
 
     /// What any operator would do without thinking.
@@ -59,7 +78,10 @@ impl World {
             if !self.hosts[node].disk.failover {
                 self.order(node, Command::Failover(true));
             }
-            let exhausted = self.hosts[node].daemon.as_ref().is_some_and(|daemon| daemon.controller.machine().view().exhausted());
+            let exhausted = self.hosts[node]
+                .daemon
+                .as_ref()
+                .is_some_and(|daemon| daemon.controller.machine().view().exhausted());
             if exhausted {
                 self.order(node, Command::Reset);
             }
@@ -72,12 +94,27 @@ impl World {
     /// One serves in sync, the other has everything, and either may fail.
     pub(super) fn ready(&mut self) -> bool {
         (0..2).any(|node| {
-            let leads = self.phase(node) == Some(Phase::Prim) && self.hosts[node].app.state == AppState::Running;
+            let leads = self.phase(node) == Some(Phase::Prim)
+                && self.hosts[node].app.state == AppState::Running;
             let follows = self.phase(1 - node) == Some(Phase::Second);
-            let synced = self.hosts[1 - node].engine.as_ref().is_some_and(|engine| engine.follows() && engine.in_sync());
-            let accepts = self.hosts[node].engine.as_ref().is_some_and(|engine| engine.accepts && !engine.errors);
-            let armed = self.hosts[node].daemon.as_ref().is_some_and(|daemon| daemon.controller.agreeing().armed() == Some(true));
-            leads && follows && synced && accepts && armed && self.primary(node).is_some_and(|primary| primary.in_sync())
+            let synced = self.hosts[1 - node]
+                .engine
+                .as_ref()
+                .is_some_and(|engine| engine.follows() && engine.in_sync());
+            let accepts = self.hosts[node]
+                .engine
+                .as_ref()
+                .is_some_and(|engine| engine.accepts && !engine.errors);
+            let armed = self.hosts[node]
+                .daemon
+                .as_ref()
+                .is_some_and(|daemon| daemon.controller.agreeing().armed() == Some(true));
+            leads
+                && follows
+                && synced
+                && accepts
+                && armed
+                && self.primary(node).is_some_and(|primary| primary.in_sync())
         })
     }
 
@@ -99,7 +136,10 @@ impl World {
                 if asked > 20 {
                     if !operator {
                         let why = self.state_words();
-                        self.fail(Rule::NeedlessOperator, format!("an operator is asked for without need: {why}"));
+                        self.fail(
+                            Rule::NeedlessOperator,
+                            format!("an operator is asked for without need: {why}"),
+                        );
                         return None;
                     }
                     self.give_word(node);
@@ -111,23 +151,32 @@ impl World {
         }
         if self.failure.is_none() {
             let why = self.state_words();
-            self.fail(Rule::NotReady, format!("not ready {BOUND} ms after the last repair: {why}"));
+            self.fail(
+                Rule::NotReady,
+                format!("not ready {BOUND} ms after the last repair: {why}"),
+            );
         }
         None
     }
 
     fn wants_operator(&self) -> Option<usize> {
         let stuck = |node: usize| {
-            let machine = self.hosts[node].daemon.as_ref().map(|daemon| daemon.controller.machine());
-            machine
-                .is_some_and(|machine| matches!(machine.phase(), Phase::Waiting | Phase::Alone) && OPERATOR.contains(&machine.reason().1))
+            let machine = self.hosts[node]
+                .daemon
+                .as_ref()
+                .map(|daemon| daemon.controller.machine());
+            machine.is_some_and(|machine| {
+                matches!(machine.phase(), Phase::Waiting | Phase::Alone)
+                    && OPERATOR.contains(&machine.reason().1)
+            })
         };
         (0..2).find(|&node| stuck(node))
     }
 
     /// The operator reads the reasons and says the word that fits, where the data is best.
     fn give_word(&mut self, stuck: usize) {
-        let better = |node: usize| (self.hosts[node].disk.data.has & self.ledger.required()).count_ones();
+        let better =
+            |node: usize| (self.hosts[node].disk.data.has & self.ledger.required()).count_ones();
         let serving = (0..2).find(|&node| self.phase(node).is_some_and(|phase| phase.leads()));
         let torn = |node: usize| self.ledger.torn[node];
         let node = match serving {
@@ -142,7 +191,9 @@ impl World {
             None if better(1 - stuck) > better(stuck) => 1 - stuck,
             None => stuck,
         };
-        let Some(daemon) = &self.hosts[node].daemon else { return };
+        let Some(daemon) = &self.hosts[node].daemon else {
+            return;
+        };
         let word = daemon.controller.machine().view().needed();
         self.order(node, Command::Promote(word));
     }
@@ -167,7 +218,11 @@ impl World {
             Some(daemon) => {
                 let (reason, code) = daemon.controller.machine().reason();
                 let (relation, data) = self.stands(node);
-                format!("{}: {:?}, {reason} ({code}), {relation:?}, {data:?}", name(node), daemon.controller.machine().phase())
+                format!(
+                    "{}: {:?}, {reason} ({code}), {relation:?}, {data:?}",
+                    name(node),
+                    daemon.controller.machine().phase()
+                )
             }
         };
         format!("{}; {}", words(0), words(1))

@@ -189,14 +189,34 @@ pub(super) const WINDOW: Ms = 3500;
 
 impl Config {
     pub fn short(kind: QuorumKind) -> Config {
-        let policy = Policy { start_timeout: ms(500), stop_timeout: ms(500), ..Policy::new(kind, SHORT) };
-        Config { policy, networks: 2, durable: false, ahead: false, write_every: 100 }
+        let policy = Policy {
+            start_timeout: ms(500),
+            stop_timeout: ms(500),
+            ..Policy::new(kind, SHORT)
+        };
+        Config {
+            policy,
+            networks: 2,
+            durable: false,
+            ahead: false,
+            write_every: 100,
+        }
     }
 
     /// For stories: the times of the product.
     pub fn lan(kind: QuorumKind) -> Config {
-        let policy = Policy { start_timeout: ms(60_000), stop_timeout: ms(60_000), ..Policy::new(kind, Profile::LAN) };
-        Config { policy, networks: 2, durable: false, ahead: false, write_every: 400 }
+        let policy = Policy {
+            start_timeout: ms(60_000),
+            stop_timeout: ms(60_000),
+            ..Policy::new(kind, Profile::LAN)
+        };
+        Config {
+            policy,
+            networks: 2,
+            durable: false,
+            ahead: false,
+            write_every: 400,
+        }
     }
 }
 
@@ -214,16 +234,38 @@ pub struct Plan {
 /// The clusters that histories choose from. The witness is there most often: it promises most.
 pub(super) fn configs() -> Vec<Config> {
     let witness = Config::short(QuorumKind::Witness);
-    let failback = Policy { preferred: Some(NodeId(1)), failback: true, ..witness.policy };
+    let failback = Policy {
+        preferred: Some(NodeId(1)),
+        failback: true,
+        ..witness.policy
+    };
     vec![
         witness,
-        Config { networks: 1, ..witness },
-        Config { durable: true, ..witness },
-        Config { policy: failback, ..witness },
+        Config {
+            networks: 1,
+            ..witness
+        },
+        Config {
+            durable: true,
+            ..witness
+        },
+        Config {
+            policy: failback,
+            ..witness
+        },
         Config::short(QuorumKind::None),
-        Config { networks: 1, ..Config::short(QuorumKind::Tiebreaker) },
-        Config { ahead: true, ..witness },
-        Config { ahead: true, ..Config::short(QuorumKind::None) },
+        Config {
+            networks: 1,
+            ..Config::short(QuorumKind::Tiebreaker)
+        },
+        Config {
+            ahead: true,
+            ..witness
+        },
+        Config {
+            ahead: true,
+            ..Config::short(QuorumKind::None)
+        },
     ]
 }
 
@@ -237,7 +279,9 @@ impl Plan {
             config => config,
         };
         let count = 1 + rng.below(7);
-        let mut faults: Vec<(Ms, Fault)> = (0..count).map(|_| (rng.below(WINDOW), fault(&mut rng))).collect();
+        let mut faults: Vec<(Ms, Fault)> = (0..count)
+            .map(|_| (rng.below(WINDOW), fault(&mut rng)))
+            .collect();
         // Trouble rarely comes alone: a second one where it hurts, just after the first.
         if rng.one_in(2) {
             let near = faults[0].0 + rng.below(200);
@@ -246,12 +290,20 @@ impl Plan {
         if rng.one_in(8) {
             let (at, length) = (rng.below(1000), 900 + rng.below(1500));
             let blank = rng.one_in(3);
-            let away = Fault::CutThird { nodes: 3, directions: 3, length };
+            let away = Fault::CutThird {
+                nodes: 3,
+                directions: 3,
+                length,
+            };
             faults.push((at, rng.pick(&[away, Fault::ThirdOff { blank, length }])));
             faults.push((at + 800 + rng.below(1000), grave(&mut rng)));
         }
         faults.sort_by_key(|(at, _)| *at);
-        Plan { seed, config, faults }
+        Plan {
+            seed,
+            config,
+            faults,
+        }
     }
 }
 
@@ -264,9 +316,22 @@ fn length(rng: &mut Rng) -> Ms {
 fn grave(rng: &mut Rng) -> Fault {
     let (node, length) = (rng.below(2) as usize, 900 + rng.below(2000));
     rng.pick(&[
-        Fault::Cut { networks: 3, directions: 3, length },
-        Fault::Off { node, loses: true, put_back: false, back: length },
-        Fault::Pause { node, process: None, length },
+        Fault::Cut {
+            networks: 3,
+            directions: 3,
+            length,
+        },
+        Fault::Off {
+            node,
+            loses: true,
+            put_back: false,
+            back: length,
+        },
+        Fault::Pause {
+            node,
+            process: None,
+            length,
+        },
         Fault::KillBoth { node },
     ])
 }
@@ -275,28 +340,96 @@ fn fault(rng: &mut Rng) -> Fault {
     let node = rng.below(2) as usize;
     let directions = rng.pick(&[1, 2, 3, 3, 3]);
     match rng.below(32) {
-        0..=3 => Fault::Cut { networks: rng.pick(&[1, 2, 3, 3, 3]), directions, length: length(rng) },
-        4..=5 => Fault::CutThird { nodes: rng.pick(&[1, 2, 3]), directions, length: length(rng) },
-        6 => Fault::Flap { period: 30 + rng.below(700), times: 2 + rng.below(8) as u32, directions },
-        7..=8 => Fault::Storm { loss: rng.below(600), double: rng.below(300), slow: 1 + rng.below(400), length: length(rng) },
+        0..=3 => Fault::Cut {
+            networks: rng.pick(&[1, 2, 3, 3, 3]),
+            directions,
+            length: length(rng),
+        },
+        4..=5 => Fault::CutThird {
+            nodes: rng.pick(&[1, 2, 3]),
+            directions,
+            length: length(rng),
+        },
+        6 => Fault::Flap {
+            period: 30 + rng.below(700),
+            times: 2 + rng.below(8) as u32,
+            directions,
+        },
+        7..=8 => Fault::Storm {
+            loss: rng.below(600),
+            double: rng.below(300),
+            slow: 1 + rng.below(400),
+            length: length(rng),
+        },
         9..=11 => {
-            let process = rng.pick(&[None, Some(Proc::Daemon), Some(Proc::Engine), Some(Proc::Engine)]);
-            Fault::Pause { node, process, length: length(rng) }
+            let process = rng.pick(&[
+                None,
+                Some(Proc::Daemon),
+                Some(Proc::Engine),
+                Some(Proc::Engine),
+            ]);
+            Fault::Pause {
+                node,
+                process,
+                length: length(rng),
+            }
         }
-        12 => Fault::PauseThird { length: length(rng) },
-        13..=14 => Fault::Kill { node, process: rng.pick(&[Proc::Daemon, Proc::Engine, Proc::App]) },
+        12 => Fault::PauseThird {
+            length: length(rng),
+        },
+        13..=14 => Fault::Kill {
+            node,
+            process: rng.pick(&[Proc::Daemon, Proc::Engine, Proc::App]),
+        },
         15 => Fault::KillBoth { node },
-        16..=18 => Fault::Off { node, loses: !rng.one_in(4), put_back: false, back: length(rng) },
-        19 => Fault::BothOff { first: length(rng), second: length(rng) },
+        16..=18 => Fault::Off {
+            node,
+            loses: !rng.one_in(4),
+            put_back: false,
+            back: length(rng),
+        },
+        19 => Fault::BothOff {
+            first: length(rng),
+            second: length(rng),
+        },
         20 => Fault::Snapshot { node },
-        21 => Fault::Off { node, loses: true, put_back: true, back: length(rng) },
-        22..=23 => Fault::DieAtRecord { node, after: rng.one_in(2), back: length(rng) },
-        24 => Fault::ThirdOff { blank: rng.one_in(2), length: length(rng) },
-        25 => Fault::Clock { node, rate: 700 + rng.below(700), jump: rng.pick(&[0, 0, 100, 1000, 100_000]) },
+        21 => Fault::Off {
+            node,
+            loses: true,
+            put_back: true,
+            back: length(rng),
+        },
+        22..=23 => Fault::DieAtRecord {
+            node,
+            after: rng.one_in(2),
+            back: length(rng),
+        },
+        24 => Fault::ThirdOff {
+            blank: rng.one_in(2),
+            length: length(rng),
+        },
+        25 => Fault::Clock {
+            node,
+            rate: 700 + rng.below(700),
+            jump: rng.pick(&[0, 0, 100, 1000, 100_000]),
+        },
         26 => rng.pick(&[Fault::AppFails { node }, Fault::AppHangs { node }]),
-        27 => Fault::Check { node, wants: rng.pick(&[OnFailure::Failover, OnFailure::Stop, OnFailure::Wait]), length: length(rng) },
-        28 => rng.pick(&[Fault::StopAll, Fault::Order { node, command: Command::Start }]),
-        _ => Fault::Order { node, command: command(rng) },
+        27 => Fault::Check {
+            node,
+            wants: rng.pick(&[OnFailure::Failover, OnFailure::Stop, OnFailure::Wait]),
+            length: length(rng),
+        },
+        28 => rng.pick(&[
+            Fault::StopAll,
+            Fault::Order {
+                node,
+                command: Command::Start,
+            },
+        ]),
+        _ => Fault::Order {
+            node,
+            command: command(rng),
+        },
     }
 }
 
@@ -309,6 +442,11 @@ fn command(rng: &mut Rng) -> Command {
         18..=19 => Command::Failover(rng.one_in(2)),
         20..=21 => Command::Promote(None),
         22 => Command::Reset,
-        _ => Command::Promote(Some(rng.pick(&[Accept::First, Accept::Outdated, Accept::Inconsistent, Accept::Split]))),
+        _ => Command::Promote(Some(rng.pick(&[
+            Accept::First,
+            Accept::Outdated,
+            Accept::Inconsistent,
+            Accept::Split,
+        ]))),
     }
 }

@@ -31,7 +31,12 @@ pub struct Simulator {
 impl Simulator {
     /// With what is wrong on purpose, if anything.
     pub fn new(bad: Bad) -> Simulator {
-        Simulator { begun: configs().into_iter().map(|config| begin(config, bad, Tell::Nothing)).collect() }
+        Simulator {
+            begun: configs()
+                .into_iter()
+                .map(|config| begin(config, bad, Tell::Nothing))
+                .collect(),
+        }
     }
 
     /// One history.
@@ -42,19 +47,29 @@ impl Simulator {
         world.log.lines.clear();
         world.log.zero = world.now;
         world.expect(&plan.faults);
-        let end = world.now + plan.faults.last().map_or(0, |(at, _)| *at) + world.rng.below(WINDOW / 4);
+        let end =
+            world.now + plan.faults.last().map_or(0, |(at, _)| *at) + world.rng.below(WINDOW / 4);
         world.run(end);
         world.repair();
         world.wait_for_pauses();
         let recovery = world.recover(explained(&plan.faults) || world.accepted);
         let acknowledged = world.ledger.acknowledged.count_ones();
-        Outcome { failure: world.failure, recovery, acknowledged, lines: world.log.lines }
+        Outcome {
+            failure: world.failure,
+            recovery,
+            acknowledged,
+            lines: world.log.lines,
+        }
     }
 
     /// The fewest of the plan's faults that break the same promise.
     pub fn shrink(&self, plan: &Plan, rule: Rule) -> Plan {
         let mut plan = plan.clone();
-        let breaks = |plan: &Plan| self.play(plan, Tell::Nothing).failure.is_some_and(|failure| failure.rule == rule);
+        let breaks = |plan: &Plan| {
+            self.play(plan, Tell::Nothing)
+                .failure
+                .is_some_and(|failure| failure.rule == rule)
+        };
         loop {
             let shorter = (0..plan.faults.len()).find_map(|at| {
                 let mut shorter = plan.clone();
@@ -72,7 +87,9 @@ impl Simulator {
     pub fn explain(&self, plan: &Plan, failure: &Failure) -> String {
         let short = self.shrink(plan, failure.rule);
         let told = self.play(&short, Tell::Everything);
-        let text = told.failure.map_or_else(|| failure.text.clone(), |failure| failure.text);
+        let text = told
+            .failure
+            .map_or_else(|| failure.text.clone(), |failure| failure.text);
         format!(
             "UNDERSTUDY_SEED={} breaks {:?}: {text}\n{} of {} faults are enough: {:?}\n{}\n",
             plan.seed,
@@ -88,8 +105,17 @@ impl Simulator {
 /// What may leave a cluster that only an operator can judge: a word of an operator, a disk or a witness that forgot.
 fn explained(faults: &[(Ms, Fault)]) -> bool {
     faults.iter().any(|(_, fault)| {
-        let word = matches!(fault, Fault::Order { command: Command::Promote(Some(_)), .. });
-        word || matches!(fault, Fault::Off { put_back: true, .. } | Fault::ThirdOff { blank: true, .. })
+        let word = matches!(
+            fault,
+            Fault::Order {
+                command: Command::Promote(Some(_)),
+                ..
+            }
+        );
+        word || matches!(
+            fault,
+            Fault::Off { put_back: true, .. } | Fault::ThirdOff { blank: true, .. }
+        )
     })
 }
 
@@ -102,7 +128,13 @@ pub(super) fn begin(config: Config, bad: Bad, tell: Tell) -> World {
         world.boot(node);
     }
     world.run(300);
-    world.queue.push(world.now, Happening::Order { node: 0, command: Command::Promote(Some(Accept::First)) });
+    world.queue.push(
+        world.now,
+        Happening::Order {
+            node: 0,
+            command: Command::Promote(Some(Accept::First)),
+        },
+    );
     for _ in 0..200 {
         world.run(world.now + 50);
         if world.ready() {

@@ -29,19 +29,63 @@ pub enum Proc {
 #[derive(Clone, Debug)]
 pub(super) enum Body {
     Beat(Beat),
-    Facts { epoch: u64, version: u64, facts: Rc<Facts> },
-    FactsHeard { epoch: u64, version: u64, by: u64 },
-    Question { asker: Proc, run: u32, question: Rc<PeerQuestion> },
-    Answer { asker: Proc, run: u32, next: Generation, answer: Answer },
-    Word { session: Session, word: LeaseMessage },
-    Connect { session: u32 },
-    Accept { session: u32 },
-    Stream { session: u32, number: u32, frame: Frame },
-    Closed { session: u32 },
-    AskWitness { asker: Proc, run: u32, request: Rc<witness::WitnessRequest> },
-    Witness { asker: Proc, run: u32, reply: Rc<witness::Reply> },
-    Ping { asker: Proc, run: u32 },
-    Pong { asker: Proc, run: u32 },
+    Facts {
+        epoch: u64,
+        version: u64,
+        facts: Rc<Facts>,
+    },
+    FactsHeard {
+        epoch: u64,
+        version: u64,
+        by: u64,
+    },
+    Question {
+        asker: Proc,
+        run: u32,
+        question: Rc<PeerQuestion>,
+    },
+    Answer {
+        asker: Proc,
+        run: u32,
+        next: Generation,
+        answer: Answer,
+    },
+    Word {
+        session: Session,
+        word: LeaseMessage,
+    },
+    Connect {
+        session: u32,
+    },
+    Accept {
+        session: u32,
+    },
+    Stream {
+        session: u32,
+        number: u32,
+        frame: Frame,
+    },
+    Closed {
+        session: u32,
+    },
+    AskWitness {
+        asker: Proc,
+        run: u32,
+        request: Rc<witness::WitnessRequest>,
+    },
+    Witness {
+        asker: Proc,
+        run: u32,
+        reply: Rc<witness::Reply>,
+    },
+    Ping {
+        asker: Proc,
+        run: u32,
+    },
+    Pong {
+        asker: Proc,
+        run: u32,
+    },
 }
 
 /// Where a packet goes; the third machine is the witness or the tiebreaker.
@@ -162,7 +206,11 @@ pub(super) struct Queue {
 impl Queue {
     pub fn push(&mut self, at: Ms, what: Happening) {
         self.order += 1;
-        self.heap.push(Slot { at, order: self.order, what });
+        self.heap.push(Slot {
+            at,
+            order: self.order,
+            what,
+        });
     }
 
     /// The next one before or at `end`.

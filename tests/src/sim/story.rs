@@ -39,7 +39,9 @@ impl Story {
 
     /// From the very beginning: two nodes without data, and an operator who names the good side.
     pub fn from_nothing(kind: QuorumKind) -> Story {
-        Story { world: begin(Config::lan(kind), Bad::default(), Tell::Story) }
+        Story {
+            world: begin(Config::lan(kind), Bad::default(), Tell::Story),
+        }
     }
 
     fn of(config: Config) -> Story {
@@ -72,8 +74,14 @@ impl Story {
     /// The whole story, and how it stands at the end.
     pub fn text(&self, title: &str) -> String {
         let world = &self.world;
-        let (acknowledged, missing) = (world.ledger.acknowledged.count_ones(), world.ledger.excused.count_ones());
-        let judge = world.failure.as_ref().map_or("no promise broken", |failure| &failure.text);
+        let (acknowledged, missing) = (
+            world.ledger.acknowledged.count_ones(),
+            world.ledger.excused.count_ones(),
+        );
+        let judge = world
+            .failure
+            .as_ref()
+            .map_or("no promise broken", |failure| &failure.text);
         format!(
             "{title}\n\n{}\n\nin the end:\n  {}\n  {acknowledged} operations acknowledged, {missing} given up or destroyed; {judge}\n",
             world.log.lines.join("\n"),

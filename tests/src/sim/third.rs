@@ -24,23 +24,44 @@ impl World {
         if self.now < self.third.paused {
             // Only what comes over a connection waits for the process; the address answers from its kernel.
             if matches!(body, Body::AskWitness { .. }) {
-                let packet = Box::new(super::queue::Packet { from, to: THIRD, network: 0, body });
-                self.queue.push(self.third.paused, Happening::Packet(packet));
+                let packet = Box::new(super::queue::Packet {
+                    from,
+                    to: THIRD,
+                    network: 0,
+                    body,
+                });
+                self.queue
+                    .push(self.third.paused, Happening::Packet(packet));
                 return;
             }
         }
         match body {
-            Body::AskWitness { asker, run, request } => {
+            Body::AskWitness {
+                asker,
+                run,
+                request,
+            } => {
                 let claim = matches!(*request, WitnessRequest::Claim { .. });
-                let before = (claim && self.bad.witness_forgets).then(|| self.third.witness.clone());
+                let before =
+                    (claim && self.bad.witness_forgets).then(|| self.third.witness.clone());
                 let (reply, changed) = self.third.witness.handle(MODULE, &request);
                 if changed {
-                    self.log.detail(self.now, "witness", || format!("records: {request:?}"));
+                    self.log
+                        .detail(self.now, "witness", || format!("records: {request:?}"));
                 }
                 if let Some(before) = before.filter(|_| changed) {
                     self.third.witness = before;
                 }
-                self.send(THIRD, from, 0, Body::Witness { asker, run, reply: Rc::new(reply) });
+                self.send(
+                    THIRD,
+                    from,
+                    0,
+                    Body::Witness {
+                        asker,
+                        run,
+                        reply: Rc::new(reply),
+                    },
+                );
             }
             Body::Ping { asker, run } => self.send(THIRD, from, 0, Body::Pong { asker, run }),
             _ => {}

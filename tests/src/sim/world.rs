@@ -67,7 +67,11 @@ impl World {
             rows: bad.rows(),
             bad,
             hosts: [Host::new(1_000_000), Host::new(77_000_000)],
-            third: Third { up: true, paused: 0, witness: Witness::blank(incarnation) },
+            third: Third {
+                up: true,
+                paused: 0,
+                witness: Witness::blank(incarnation),
+            },
             ledger: Ledger::default(),
             log: Log::default(),
             faults: Vec::new(),
@@ -107,7 +111,12 @@ impl World {
         match what {
             Happening::Packet(packet) => self.arrive(packet),
             Happening::DaemonTick { node, run } => self.daemon_tick(node, run),
-            Happening::Told { node, from, run, input } => self.told(node, from, run, *input),
+            Happening::Told {
+                node,
+                from,
+                run,
+                input,
+            } => self.told(node, from, run, *input),
             Happening::EngineTick { node, run } => self.engine_tick(node, run),
             Happening::EngineUp { node, run } => self.engine_up(node, run),
             Happening::Write { node, run } => self.write(node, run),
@@ -124,11 +133,18 @@ impl World {
                 self.third.up = true;
             }
             Happening::LinkBack { change } => self.links_back(change),
-            Happening::Flap { change, left, mask, period } => self.flap(change, left, mask, period),
+            Happening::Flap {
+                change,
+                left,
+                mask,
+                period,
+            } => self.flap(change, left, mask, period),
             Happening::CalmDown { change } => self.calm_down(change),
             Happening::Order { node, command } => self.order(node, command),
             Happening::Check { node, wants } => match wants {
-                Some(wants) => self.drive(node, Input::Event(Event::CheckFailed("sql".into(), wants))),
+                Some(wants) => {
+                    self.drive(node, Input::Event(Event::CheckFailed("sql".into(), wants)))
+                }
                 None => self.drive(node, Input::Event(Event::ChecksWell)),
             },
             Happening::Fault { at } => self.strike(at),
@@ -160,10 +176,17 @@ impl World {
             Command::Failover(on) => host.disk.failover = on,
             _ => {}
         }
-        self.log.story(self.now, "operator", || format!("{command:?} on {}", name(node)));
+        self.log.story(self.now, "operator", || {
+            format!("{command:?} on {}", name(node))
+        });
         self.drive(node, Input::Event(Event::Command(command)));
-        if let Some(refusal) = self.hosts[node].daemon.as_mut().and_then(|daemon| daemon.controller.refusal()) {
-            self.log.story(self.now, name(node), || format!("refuses: {}", refusal.why));
+        if let Some(refusal) = self.hosts[node]
+            .daemon
+            .as_mut()
+            .and_then(|daemon| daemon.controller.refusal())
+        {
+            self.log
+                .story(self.now, name(node), || format!("refuses: {}", refusal.why));
         }
     }
 
@@ -177,7 +200,8 @@ impl World {
         host.disk.replica.reboot(self.config.durable);
         let boot = host.boot;
         self.log.story(self.now, name(node), || "boots".into());
-        self.queue.push(self.now + BOOT, Happening::DaemonStart { node, boot });
+        self.queue
+            .push(self.now + BOOT, Happening::DaemonStart { node, boot });
     }
 
     /// All processes end at once, and with `loses` what was not flushed is gone. `put_back`: the disk is the snapshot's.
@@ -214,7 +238,8 @@ impl World {
         let host = &mut self.hosts[node];
         if host.daemon.take().is_some() && respawn {
             let boot = host.boot;
-            self.queue.push(self.now + RESPAWN, Happening::DaemonStart { node, boot });
+            self.queue
+                .push(self.now + RESPAWN, Happening::DaemonStart { node, boot });
         }
         self.trouble = self.now;
     }
@@ -222,10 +247,14 @@ impl World {
     /// A node went on alone: its engine's generation has begun.
     pub fn begins(&mut self, node: usize) {
         let parted = self.may_part();
-        self.log.detail(self.now, name(node), || "begins a generation of its own".into());
+        self.log.detail(self.now, name(node), || {
+            "begins a generation of its own".into()
+        });
         let has = self.hosts[node].disk.data.has;
         let peer = &self.hosts[1 - node];
-        let newer = peer.disk.replica.data == cluster::replica::Data::Uptodate && peer.disk.wanted && !peer.disk.replica.rebooted;
+        let newer = peer.disk.replica.data == cluster::replica::Data::Uptodate
+            && peer.disk.wanted
+            && !peer.disk.replica.rebooted;
         let alone = peer.daemon.is_none() || !newer || !self.net.whole();
         if std::mem::take(&mut self.hosts[node].doubtful) && alone {
             self.ledger.unnoticed(node, has);
@@ -237,14 +266,23 @@ impl World {
     /// Where nothing remembers, nodes that do not hear each other may both go on.
     pub fn may_part(&self) -> bool {
         let grace = self.config.policy.profile.promote.as_millis() as Ms * 10;
-        let alive = |host: &Host| host.up && host.daemon.is_some() && host.paused.iter().all(|&until| until <= self.now);
-        let well = self.net.whole() && self.net.loss == 0 && self.net.slow == 0 && self.hosts.iter().all(alive);
-        !self.config.policy.kind.remembers() && (!well || self.now.saturating_sub(self.trouble) < grace)
+        let alive = |host: &Host| {
+            host.up && host.daemon.is_some() && host.paused.iter().all(|&until| until <= self.now)
+        };
+        let well = self.net.whole()
+            && self.net.loss == 0
+            && self.net.slow == 0
+            && self.hosts.iter().all(alive);
+        !self.config.policy.kind.remembers()
+            && (!well || self.now.saturating_sub(self.trouble) < grace)
     }
 
     pub fn broken(&mut self, node: usize, broken: Option<(Rule, Ops)>) {
         if let Some((rule, ops)) = broken {
-            let list: Vec<String> = (0..MOST_OPS).filter(|&op| ops >> op & 1 == 1).map(|op| op.to_string()).collect();
+            let list: Vec<String> = (0..MOST_OPS)
+                .filter(|&op| ops >> op & 1 == 1)
+                .map(|op| op.to_string())
+                .collect();
             let what = match rule {
                 Rule::TwoHistories => "acknowledges in a history without acknowledged operations",
                 Rule::Stale => "begins to serve without acknowledged operations",
@@ -260,7 +298,11 @@ impl World {
     pub fn fail(&mut self, rule: Rule, text: String) {
         if self.failure.is_none() {
             self.log.story(self.now, "JUDGE", || text.clone());
-            self.failure = Some(Failure { rule, at: self.now, text });
+            self.failure = Some(Failure {
+                rule,
+                at: self.now,
+                text,
+            });
         }
     }
 }
@@ -272,7 +314,9 @@ fn process_of(what: &Happening) -> Option<(usize, usize)> {
         | Happening::Order { node, .. }
         | Happening::Check { node, .. } => Some((node, 0)),
         Happening::EngineTick { node, .. } | Happening::EngineUp { node, .. } => Some((node, 1)),
-        Happening::Write { node, .. } | Happening::AppStarted { node, .. } | Happening::AppStopped { node, .. } => Some((node, 2)),
+        Happening::Write { node, .. }
+        | Happening::AppStarted { node, .. }
+        | Happening::AppStopped { node, .. } => Some((node, 2)),
         _ => None,
     }
 }

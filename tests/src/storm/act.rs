@@ -4,8 +4,9 @@ use super::Shape;
 use crate::files::pattern;
 use crate::rng::Rng;
 use rustix::fs::{
-    AtFlags, CWD, FallocateFlags, FileType, IFlags, Mode, OFlags, RenameFlags, Timespec, Timestamps, XattrFlags, fallocate, ioctl_getflags,
-    ioctl_setflags, lremovexattr, lsetxattr, mkdirat, mknodat, open, renameat_with, utimensat,
+    AtFlags, CWD, FallocateFlags, FileType, IFlags, Mode, OFlags, RenameFlags, Timespec,
+    Timestamps, XattrFlags, fallocate, ioctl_getflags, ioctl_setflags, lremovexattr, lsetxattr,
+    mkdirat, mknodat, open, renameat_with, utimensat,
 };
 use rustix::io::Errno;
 use std::fs::{self, File, OpenOptions};
@@ -14,20 +15,34 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt, lchown, symlink
 use std::path::{Path, PathBuf};
 
 /// What no plain directory answers.
-const NEVER: &[Errno] = &[Errno::IO, Errno::STALE, Errno::NOTCONN, Errno::CONNABORTED, Errno::NOSYS, Errno::BADF];
+const NEVER: &[Errno] = &[
+    Errno::IO,
+    Errno::STALE,
+    Errno::NOTCONN,
+    Errno::CONNABORTED,
+    Errno::NOSYS,
+    Errno::BADF,
+];
 
 /// Whether no plain directory answers this: the mount is gone or broken.
 pub fn is_never(why: &io::Error) -> bool {
-    why.raw_os_error().is_some_and(|errno| NEVER.contains(&Errno::from_raw_os_error(errno)))
+    why.raw_os_error()
+        .is_some_and(|errno| NEVER.contains(&Errno::from_raw_os_error(errno)))
 }
 
 /// Removes a tree in an order that is the same everywhere, up to the first thing that refuses.
 fn remove_all(path: &Path) -> io::Result<()> {
-    let mut names = fs::read_dir(path)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
+    let mut names = fs::read_dir(path)?
+        .map(|entry| Ok(entry?.file_name()))
+        .collect::<io::Result<Vec<_>>>()?;
     names.sort();
     for name in names {
         let path = path.join(name);
-        if fs::symlink_metadata(&path)?.is_dir() { remove_all(&path)? } else { fs::remove_file(&path)? }
+        if fs::symlink_metadata(&path)?.is_dir() {
+            remove_all(&path)?
+        } else {
+            fs::remove_file(&path)?
+        }
     }
     fs::remove_dir(path)
 }
@@ -35,15 +50,24 @@ fn remove_all(path: &Path) -> io::Result<()> {
 /// Opens what may be a FIFO. The mount refuses locked files at the first change only (docs/semantics.md): here they are
 /// refused at once, so that it goes the same way everywhere.
 fn writable(path: PathBuf) -> io::Result<File> {
-    let file = OpenOptions::new().write(true).custom_flags(libc::O_NONBLOCK).open(path)?;
-    if ioctl_getflags(&file).is_ok_and(|flags| flags.intersects(IFlags::IMMUTABLE | IFlags::APPEND)) {
+    let file = OpenOptions::new()
+        .write(true)
+        .custom_flags(libc::O_NONBLOCK)
+        .open(path)?;
+    if ioctl_getflags(&file).is_ok_and(|flags| flags.intersects(IFlags::IMMUTABLE | IFlags::APPEND))
+    {
         return Err(io::Error::from_raw_os_error(libc::EPERM));
     }
     Ok(file)
 }
 
 fn writable_new(path: &Path) -> io::Result<File> {
-    OpenOptions::new().write(true).create(true).truncate(true).custom_flags(libc::O_NONBLOCK).open(path)
+    OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .custom_flags(libc::O_NONBLOCK)
+        .open(path)
 }
 
 /// Makes random changes below a directory. Two with the same seed make the same changes in equal trees.
@@ -61,7 +85,14 @@ pub struct Actor {
 impl Actor {
     /// An actor on the tree at `root`.
     pub fn new(root: PathBuf, shape: Shape, rng: Rng) -> Actor {
-        Actor { root, shape, rng, data: pattern(256 * 1024), last: PathBuf::new(), held: None }
+        Actor {
+            root,
+            shape,
+            rng,
+            data: pattern(256 * 1024),
+            last: PathBuf::new(),
+            held: None,
+        }
     }
 
     fn file(&mut self) -> PathBuf {
@@ -75,7 +106,11 @@ impl Actor {
     }
 
     fn any(&mut self) -> PathBuf {
-        if self.rng.one_in(3) { self.directory() } else { self.file() }
+        if self.rng.one_in(3) {
+            self.directory()
+        } else {
+            self.file()
+        }
     }
 
     /// Makes one change, or fails in making it.
@@ -112,13 +147,23 @@ impl Actor {
         match kind {
             0 | 1 => fs::rename(self.file(), self.file()),
             2 => fs::rename(self.directory(), self.directory()),
-            3 => Ok(renameat_with(CWD, self.any(), CWD, self.any(), RenameFlags::EXCHANGE)?),
+            3 => Ok(renameat_with(
+                CWD,
+                self.any(),
+                CWD,
+                self.any(),
+                RenameFlags::EXCHANGE,
+            )?),
             4 => fs::rename(self.directory(), self.file()),
             5 | 6 => fs::remove_file(self.file()),
             7 => self.remove_directory(),
             8 | 9 => fs::hard_link(self.file(), self.file()),
             10 | 11 => self.create(),
-            12 => Ok(mkdirat(CWD, self.any(), Mode::from_raw_mode(0o700 + self.rng.below(64) as u32))?),
+            12 => Ok(mkdirat(
+                CWD,
+                self.any(),
+                Mode::from_raw_mode(0o700 + self.rng.below(64) as u32),
+            )?),
             13 => {
                 let file = self.file();
                 writable(file)?.set_len(self.rng.below(200_000))
@@ -159,11 +204,19 @@ impl Actor {
     }
 
     fn layout(&mut self) -> io::Result<()> {
-        let path = if self.rng.one_in(4) { self.root.join("big") } else { self.file() };
+        let path = if self.rng.one_in(4) {
+            self.root.join("big")
+        } else {
+            self.file()
+        };
         let file = writable(path)?;
         let (offset, length) = (self.rng.below(40) * 4096, (1 + self.rng.below(20)) * 4096);
         let flags = if self.shape.allocate {
-            self.rng.pick(&[FallocateFlags::KEEP_SIZE, FallocateFlags::ZERO_RANGE, FallocateFlags::empty()])
+            self.rng.pick(&[
+                FallocateFlags::KEEP_SIZE,
+                FallocateFlags::ZERO_RANGE,
+                FallocateFlags::empty(),
+            ])
         } else {
             FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE
         };
@@ -179,7 +232,12 @@ impl Actor {
         match self.rng.below(40) {
             0 => file.set_len(at),
             1 => file.set_len(self.shape.big),
-            2..=9 => Ok(fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, aligned, 200_000)?),
+            2..=9 => Ok(fallocate(
+                &file,
+                FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
+                aligned,
+                200_000,
+            )?),
             _ => file.write_all_at(&self.data[..1 + self.rng.below(200_000) as usize], at),
         }
     }
@@ -187,11 +245,24 @@ impl Actor {
     fn attributes(&mut self) -> io::Result<()> {
         let path = self.any();
         match self.rng.below(3) {
-            0 => fs::set_permissions(path, PermissionsExt::from_mode(self.rng.below(0o10000) as u32)),
-            1 => lchown(path, Some(self.rng.below(5) as u32), Some(self.rng.below(5) as u32)),
+            0 => fs::set_permissions(
+                path,
+                PermissionsExt::from_mode(self.rng.below(0o10000) as u32),
+            ),
+            1 => lchown(
+                path,
+                Some(self.rng.below(5) as u32),
+                Some(self.rng.below(5) as u32),
+            ),
             _ => {
-                let time = Timespec { tv_sec: self.rng.below(2_000_000_000) as i64, tv_nsec: self.rng.below(1_000_000_000) as i64 };
-                let times = Timestamps { last_access: time, last_modification: time };
+                let time = Timespec {
+                    tv_sec: self.rng.below(2_000_000_000) as i64,
+                    tv_nsec: self.rng.below(1_000_000_000) as i64,
+                };
+                let times = Timestamps {
+                    last_access: time,
+                    last_modification: time,
+                };
                 Ok(utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
             }
         }
@@ -203,17 +274,32 @@ impl Actor {
             return Ok(lremovexattr(path, name)?);
         }
         let size = self.rng.below(200) as usize;
-        Ok(lsetxattr(path, name, &self.data[..size], XattrFlags::empty())?)
+        Ok(lsetxattr(
+            path,
+            name,
+            &self.data[..size],
+            XattrFlags::empty(),
+        )?)
     }
 
     fn acl(&mut self) -> io::Result<()> {
-        let (path, name) = (self.any(), self.rng.pick(&["system.posix_acl_access", "system.posix_acl_default"]));
+        let (path, name) = (
+            self.any(),
+            self.rng
+                .pick(&["system.posix_acl_access", "system.posix_acl_default"]),
+        );
         if self.rng.one_in(3) {
             return Ok(lremovexattr(path, name)?);
         }
         let user = self.rng.below(5) as u32;
         // Owner, a user, group, mask, others.
-        let entries = [(0x01, 7, u32::MAX), (0x02, 5, user), (0x04, 6, u32::MAX), (0x10, 7, u32::MAX), (0x20, 4, u32::MAX)];
+        let entries = [
+            (0x01, 7, u32::MAX),
+            (0x02, 5, user),
+            (0x04, 6, u32::MAX),
+            (0x10, 7, u32::MAX),
+            (0x20, 4, u32::MAX),
+        ];
         let mut value = 2_u32.to_le_bytes().to_vec();
         for (tag, rights, id) in entries {
             value.extend([u16::to_le_bytes(tag), u16::to_le_bytes(rights)].concat());
@@ -226,9 +312,18 @@ impl Actor {
     fn flags(&mut self) -> io::Result<()> {
         let path = self.any();
         // An engine that is being started at this moment must not inherit it: it would hold the mount.
-        let fd = open(path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
+        let fd = open(
+            path,
+            OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?;
         let before = ioctl_getflags(&fd)?;
-        let flag = self.rng.pick(&[IFlags::NODUMP, IFlags::NOATIME, IFlags::IMMUTABLE, IFlags::APPEND]);
+        let flag = self.rng.pick(&[
+            IFlags::NODUMP,
+            IFlags::NOATIME,
+            IFlags::IMMUTABLE,
+            IFlags::APPEND,
+        ]);
         ioctl_setflags(&fd, before ^ flag)?;
         if !self.rng.one_in(4) {
             ioctl_setflags(&fd, before - (IFlags::IMMUTABLE | IFlags::APPEND))?;
@@ -240,8 +335,20 @@ impl Actor {
         let path = self.file();
         match self.rng.below(3) {
             0 => symlink(format!("to-{}", self.rng.below(3)), path),
-            1 => Ok(mknodat(CWD, path, FileType::Fifo, Mode::from_raw_mode(0o600), 0)?),
-            _ => Ok(mknodat(CWD, path, FileType::CharacterDevice, Mode::from_raw_mode(0o600), rustix::fs::makedev(1, 3))?),
+            1 => Ok(mknodat(
+                CWD,
+                path,
+                FileType::Fifo,
+                Mode::from_raw_mode(0o600),
+                0,
+            )?),
+            _ => Ok(mknodat(
+                CWD,
+                path,
+                FileType::CharacterDevice,
+                Mode::from_raw_mode(0o600),
+                rustix::fs::makedev(1, 3),
+            )?),
         }
     }
 

@@ -28,7 +28,11 @@ pub fn grow_other(root: &Path, shape: Shape, seed: u64) {
     let mut rng = Rng::new(seed ^ 0xdead_beef);
     for outer in 0..shape.outer {
         if rng.one_in(12) {
-            fs::write(root.join(format!("d{outer}")), "a file where a directory is to be").expect("write");
+            fs::write(
+                root.join(format!("d{outer}")),
+                "a file where a directory is to be",
+            )
+            .expect("write");
             continue;
         }
         for inner in 0..shape.inner {
@@ -60,10 +64,20 @@ pub fn grow_other(root: &Path, shape: Shape, seed: u64) {
         // A directory that was renamed meanwhile.
         if rng.one_in(3) {
             let inner = |n: u64| root.join(format!("d{outer}/d{n}"));
-            let _ = fs::rename(inner(rng.below(shape.inner)), root.join(format!("d{outer}/old")));
+            let _ = fs::rename(
+                inner(rng.below(shape.inner)),
+                root.join(format!("d{outer}/old")),
+            );
         }
     }
-    big(&root.join("big"), Shape { big: shape.big / 2, ..shape }, 2);
+    big(
+        &root.join("big"),
+        Shape {
+            big: shape.big / 2,
+            ..shape
+        },
+        2,
+    );
     for _ in 0..shape.files {
         lock(&root.join(shape.file(&mut rng)), &mut rng);
         lock(&root.join(shape.directory(&mut rng)), &mut rng);
@@ -74,14 +88,21 @@ pub fn grow_other(root: &Path, shape: Shape, seed: u64) {
 fn plant(root: &Path, path: &Path, shape: Shape, rng: &mut Rng) {
     match rng.below(40) {
         0 => drop(symlink(format!("to-{}", rng.below(3)), path)),
-        1 => mknodat(CWD, path, FileType::Fifo, Mode::from_raw_mode(0o640), 0).expect("make a FIFO"),
+        1 => {
+            mknodat(CWD, path, FileType::Fifo, Mode::from_raw_mode(0o640), 0).expect("make a FIFO")
+        }
         2..=6 if fs::hard_link(root.join(shape.file(rng)), path).is_ok() => {}
         _ => {
             let size = [0, 10, 3000, 5000, 70_000, 140_000][rng.below(6) as usize];
             let file = File::create(path).expect("create a file");
-            file.write_all_at(&pattern(size)[..], rng.below(2) * 65_536).expect("write");
+            file.write_all_at(&pattern(size)[..], rng.below(2) * 65_536)
+                .expect("write");
             if rng.one_in(8) {
-                fs::set_permissions(path, PermissionsExt::from_mode(0o600 + rng.below(64) as u32)).expect("chmod");
+                fs::set_permissions(
+                    path,
+                    PermissionsExt::from_mode(0o600 + rng.below(64) as u32),
+                )
+                .expect("chmod");
             }
         }
     }
@@ -105,7 +126,9 @@ fn big(path: &Path, shape: Shape, seed: u64) {
     let island = pattern(1 << 20);
     for _ in 0..(shape.big >> 21).clamp(1, 32) {
         let at = rng.below(shape.big - (1 << 20));
-        file.write_all_at(&island, if rng.one_in(2) { at } else { at & !0xffff }).expect("write");
+        file.write_all_at(&island, if rng.one_in(2) { at } else { at & !0xffff })
+            .expect("write");
     }
-    file.write_all_at(&vec![0; 1 << 20], shape.big / 2).expect("write zeros");
+    file.write_all_at(&vec![0; 1 << 20], shape.big / 2)
+        .expect("write zeros");
 }

@@ -8,7 +8,12 @@ use std::os::fd::{AsFd, OwnedFd};
 /// Holes of this size, at multiples of it, stay holes.
 const HOLE: u64 = 64 * 1024;
 
-pub fn compare(left: &Tree, right: &Tree, name: &Name, ignore_holes: bool) -> Result<Vec<String>, Errno> {
+pub fn compare(
+    left: &Tree,
+    right: &Tree,
+    name: &Name,
+    ignore_holes: bool,
+) -> Result<Vec<String>, Errno> {
     let files = [open_file(left, name)?, open_file(right, name)?];
     let size = fstat(&files[0])?.st_size as u64;
     let data = [data_blocks(&files[0], size)?, data_blocks(&files[1], size)?];
@@ -42,7 +47,11 @@ fn data_blocks(file: &OwnedFd, size: u64) -> Result<Vec<bool>, Errno> {
         };
         let end = seek(file, SeekFrom::Hole(start))?.min(size);
         let last = end.saturating_sub(1) / HOLE;
-        blocks.iter_mut().take(last as usize + 1).skip((start / HOLE) as usize).for_each(|b| *b = true);
+        blocks
+            .iter_mut()
+            .take(last as usize + 1)
+            .skip((start / HOLE) as usize)
+            .for_each(|b| *b = true);
         at = end.max(start + 1);
     }
     Ok(blocks)

@@ -54,10 +54,18 @@ impl Found {
 }
 
 fn compare(left: &scan::Tree, right: &scan::Tree, ignore: &Ignore, found: &mut Found) {
-    for name in left.entries.keys().filter(|name| !right.entries.contains_key(*name)) {
+    for name in left
+        .entries
+        .keys()
+        .filter(|name| !right.entries.contains_key(*name))
+    {
         found.say(format!("{}: only on the left", show(name)));
     }
-    for name in right.entries.keys().filter(|name| !left.entries.contains_key(*name)) {
+    for name in right
+        .entries
+        .keys()
+        .filter(|name| !left.entries.contains_key(*name))
+    {
         found.say(format!("{}: only on the right", show(name)));
     }
     for (name, l) in &left.entries {
@@ -77,15 +85,35 @@ fn compare_entries(name: &Name, l: &Entry, r: &Entry, ignore: &Ignore, found: &m
     };
     differ("type", format!("{:?}", l.kind), format!("{:?}", r.kind));
     differ("mode", format!("{:o}", l.mode), format!("{:o}", r.mode));
-    differ("owner", format!("{}:{}", l.uid, l.gid), format!("{}:{}", r.uid, r.gid));
+    differ(
+        "owner",
+        format!("{}:{}", l.uid, l.gid),
+        format!("{}:{}", r.uid, r.gid),
+    );
     differ("links", l.links.to_string(), r.links.to_string());
-    differ("flags", format!("{:#x}", l.flags), format!("{:#x}", r.flags));
-    differ("target", format!("{:?}", l.target), format!("{:?}", r.target));
+    differ(
+        "flags",
+        format!("{:#x}", l.flags),
+        format!("{:#x}", r.flags),
+    );
+    differ(
+        "target",
+        format!("{:?}", l.target),
+        format!("{:?}", r.target),
+    );
     differ("device", l.rdev.to_string(), r.rdev.to_string());
     differ("size", l.size.to_string(), r.size.to_string());
-    differ("xattrs", format!("{:?}", l.xattrs), format!("{:?}", r.xattrs));
+    differ(
+        "xattrs",
+        format!("{:?}", l.xattrs),
+        format!("{:?}", r.xattrs),
+    );
     if !ignore.mtime {
-        differ("mtime", format!("{}.{:09}", l.mtime.0, l.mtime.1), format!("{}.{:09}", r.mtime.0, r.mtime.1));
+        differ(
+            "mtime",
+            format!("{}.{:09}", l.mtime.0, l.mtime.1),
+            format!("{}.{:09}", r.mtime.0, r.mtime.1),
+        );
     }
 }
 
@@ -93,11 +121,21 @@ fn compare_entries(name: &Name, l: &Entry, r: &Entry, ignore: &Ignore, found: &m
 fn compare_links(left: &scan::Tree, right: &scan::Tree, found: &mut Found) {
     for (these, those, side) in [(left, right, "left"), (right, left, "right")] {
         let mut first: BTreeMap<(u64, u64), &Name> = BTreeMap::new();
-        for (name, entry) in these.entries.iter().filter(|(_, e)| e.kind != Kind::Directory) {
+        for (name, entry) in these
+            .entries
+            .iter()
+            .filter(|(_, e)| e.kind != Kind::Directory)
+        {
             let known = *first.entry(entry.inode).or_insert(name);
-            let (Some(a), Some(b)) = (those.entries.get(known), those.entries.get(name)) else { continue };
+            let (Some(a), Some(b)) = (those.entries.get(known), those.entries.get(name)) else {
+                continue;
+            };
             if a.inode != b.inode {
-                found.say(format!("{}: hard link of {} only on the {side}", show(name), show(known)));
+                found.say(format!(
+                    "{}: hard link of {} only on the {side}",
+                    show(name),
+                    show(known)
+                ));
             }
         }
     }
@@ -106,14 +144,18 @@ fn compare_links(left: &scan::Tree, right: &scan::Tree, found: &mut Found) {
 fn compare_contents(left: &scan::Tree, right: &scan::Tree, ignore: &Ignore, found: &mut Found) {
     let mut done = std::collections::BTreeSet::new();
     for (name, l) in &left.entries {
-        let Some(r) = right.entries.get(name) else { continue };
+        let Some(r) = right.entries.get(name) else {
+            continue;
+        };
         let both_files = l.kind == Kind::File && r.kind == Kind::File;
         // Hard links of one object hold one content; it is read once.
         if !both_files || l.size != r.size || !done.insert((l.inode, r.inode)) {
             continue;
         }
         match content::compare(left, right, name, ignore.holes) {
-            Ok(lines) => lines.into_iter().for_each(|line| found.say(format!("{}: {line}", show(name)))),
+            Ok(lines) => lines
+                .into_iter()
+                .for_each(|line| found.say(format!("{}: {line}", show(name)))),
             Err(e) => found.say(format!("{}: cannot be compared: {e}", show(name))),
         }
     }

@@ -1,6 +1,9 @@
 //! Reads everything but contents of one tree. Walks by descriptors, so that paths may be long.
 
-use rustix::fs::{AtFlags, Dir, FileType, IFlags, Mode, OFlags, ioctl_getflags, lgetxattr, llistxattr, open, openat, readlinkat, statat};
+use rustix::fs::{
+    AtFlags, Dir, FileType, IFlags, Mode, OFlags, ioctl_getflags, lgetxattr, llistxattr, open,
+    openat, readlinkat, statat,
+};
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, OsStr};
@@ -55,8 +58,15 @@ pub struct Tree {
 
 /// Reads the tree at `root`.
 pub fn scan(root: &Path) -> Result<Tree, Errno> {
-    let fd = open(root, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-    let mut tree = Tree { root: None, entries: BTreeMap::new() };
+    let fd = open(
+        root,
+        OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?;
+    let mut tree = Tree {
+        root: None,
+        entries: BTreeMap::new(),
+    };
     tree.entries.insert(Name::new(), entry(fd.as_fd(), c".")?);
     walk(fd.as_fd(), &Name::new(), &mut tree)?;
     tree.root = Some(fd);
@@ -78,7 +88,11 @@ fn walk(dir: BorrowedFd<'_>, name: &Name, tree: &mut Tree) -> Result<(), Errno> 
         tree.entries.insert(full.clone(), entry);
         if deeper {
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            walk(openat(dir, last, flags, Mode::empty())?.as_fd(), &full, tree)?;
+            walk(
+                openat(dir, last, flags, Mode::empty())?.as_fd(),
+                &full,
+                tree,
+            )?;
         }
     }
     Ok(())
@@ -88,7 +102,9 @@ fn entry(dir: BorrowedFd<'_>, name: &CStr) -> Result<Entry, Errno> {
     let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
     let kind = kind(FileType::from_raw_mode(stat.st_mode));
     let directory = kind == Kind::Directory;
-    let target = (kind == Kind::Symlink).then(|| readlinkat(dir, name, Vec::new())).transpose()?;
+    let target = (kind == Kind::Symlink)
+        .then(|| readlinkat(dir, name, Vec::new()))
+        .transpose()?;
     Ok(Entry {
         kind,
         mode: stat.st_mode & 0o7777,
@@ -96,10 +112,18 @@ fn entry(dir: BorrowedFd<'_>, name: &CStr) -> Result<Entry, Errno> {
         gid: stat.st_gid,
         links: if directory { 0 } else { stat.st_nlink as u64 },
         size: if directory { 0 } else { stat.st_size as u64 },
-        rdev: if matches!(kind, Kind::CharDevice | Kind::BlockDevice) { stat.st_rdev } else { 0 },
+        rdev: if matches!(kind, Kind::CharDevice | Kind::BlockDevice) {
+            stat.st_rdev
+        } else {
+            0
+        },
         mtime: (stat.st_mtime, stat.st_mtime_nsec as u64),
         inode: (stat.st_dev, stat.st_ino),
-        flags: if directory || kind == Kind::File { flags(dir, name) } else { 0 },
+        flags: if directory || kind == Kind::File {
+            flags(dir, name)
+        } else {
+            0
+        },
         target,
         xattrs: xattrs(dir, name)?,
     })
@@ -120,9 +144,16 @@ fn kind(kind: FileType) -> Kind {
 
 /// Flags that users set (`chattr`); the others tell how the file system stores the file.
 fn flags(dir: BorrowedFd<'_>, name: &CStr) -> u32 {
-    let user = IFlags::IMMUTABLE | IFlags::APPEND | IFlags::NODUMP | IFlags::NOATIME | IFlags::DIRSYNC;
-    let open = openat(dir, name, OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty());
-    open.and_then(ioctl_getflags).map_or(0, |flags| (flags & user).bits())
+    let user =
+        IFlags::IMMUTABLE | IFlags::APPEND | IFlags::NODUMP | IFlags::NOATIME | IFlags::DIRSYNC;
+    let open = openat(
+        dir,
+        name,
+        OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC,
+        Mode::empty(),
+    );
+    open.and_then(ioctl_getflags)
+        .map_or(0, |flags| (flags & user).bits())
 }
 
 fn xattrs(dir: BorrowedFd<'_>, name: &CStr) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Errno> {
@@ -136,7 +167,10 @@ fn xattrs(dir: BorrowedFd<'_>, name: &CStr) -> Result<BTreeMap<Vec<u8>, Vec<u8>>
         other => other?,
     };
     let mut all = BTreeMap::new();
-    for name in names[..length].split(|&b| b == 0).filter(|name| !name.is_empty()) {
+    for name in names[..length]
+        .split(|&b| b == 0)
+        .filter(|name| !name.is_empty())
+    {
         let mut value = vec![0_u8; 64 * 1024];
         // xfs shows each ACL a second time, by its own name for it.
         if name.starts_with(b"trusted.SGI_ACL_") {
@@ -155,9 +189,19 @@ pub fn open_file(tree: &Tree, name: &Name) -> Result<OwnedFd, Errno> {
     let (last, parents) = name.split_last().expect("the root is no file");
     let mut dir = openat(root, c".", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     for parent in parents {
-        dir = openat(&dir, parent.as_c_str(), OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
+        dir = openat(
+            &dir,
+            parent.as_c_str(),
+            OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?;
     }
-    openat(&dir, last.as_c_str(), OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())
+    openat(
+        &dir,
+        last.as_c_str(),
+        OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+        Mode::empty(),
+    )
 }
 
 /// A name for people.
@@ -165,5 +209,8 @@ pub fn show(name: &Name) -> String {
     if name.is_empty() {
         return ".".to_owned();
     }
-    name.iter().map(|part| part.to_string_lossy().escape_debug().to_string()).collect::<Vec<_>>().join("/")
+    name.iter()
+        .map(|part| part.to_string_lossy().escape_debug().to_string())
+        .collect::<Vec<_>>()
+        .join("/")
 }

@@ -30,10 +30,21 @@ impl Host {
     /// # Errors
     /// `PermissionDenied` if that program did not come up.
     pub fn start(first: impl FnOnce(&mut Command) -> &mut Command) -> io::Result<Host> {
-        let holder = crate::hold(first(Command::new("unshare").args(NAMESPACES).args(["--fork", "--kill-child", "--mount-proc"])))?;
+        let holder = crate::hold(first(Command::new("unshare").args(NAMESPACES).args([
+            "--fork",
+            "--kill-child",
+            "--mount-proc",
+        ])))?;
         // It is alone there; `/proc/PID/task/PID/children` would need a kernel option.
-        let init = members(&holder, "pid").pop().ok_or(io::ErrorKind::PermissionDenied)?;
-        let host = Host { holder, init, was_paused: AtomicBool::new(false), kept: false };
+        let init = members(&holder, "pid")
+            .pop()
+            .ok_or(io::ErrorKind::PermissionDenied)?;
+        let host = Host {
+            holder,
+            init,
+            was_paused: AtomicBool::new(false),
+            kept: false,
+        };
         crate::run(host.command("ip").args(["link", "set", "lo", "up"]), "")?;
         Ok(host)
     }
@@ -46,13 +57,20 @@ impl Host {
     /// A command that will run inside.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("nsenter");
-        command.args(["--target", &self.init.to_string()]).args(NAMESPACES).arg("--").arg(program);
+        command
+            .args(["--target", &self.init.to_string()])
+            .args(NAMESPACES)
+            .arg("--")
+            .arg(program);
         command
     }
 
     /// All but the first, as this machine numbers them.
     pub fn processes(&self) -> Vec<i32> {
-        members(&self.holder, "pid").into_iter().filter(|&pid| pid != self.init).collect()
+        members(&self.holder, "pid")
+            .into_iter()
+            .filter(|&pid| pid != self.init)
+            .collect()
     }
 
     /// SIGSTOP to all of them.
@@ -70,13 +88,19 @@ impl Host {
     }
 
     pub fn resume(&self) {
-        self.processes().into_iter().chain(self.entered()).for_each(|pid| kill(pid, Signal::CONT));
+        self.processes()
+            .into_iter()
+            .chain(self.entered())
+            .for_each(|pid| kill(pid, Signal::CONT));
     }
 
     /// Processes outside whose children are inside: `nsenter` stops when its child is stopped.
     fn entered(&self) -> Vec<i32> {
         let inside = members(&self.holder, "pid");
-        members(&self.holder, "pid_for_children").into_iter().filter(|pid| !inside.contains(pid)).collect()
+        members(&self.holder, "pid_for_children")
+            .into_iter()
+            .filter(|pid| !inside.contains(pid))
+            .collect()
     }
 
     /// Ends every process at once; what was written stays.
@@ -86,7 +110,11 @@ impl Host {
             return;
         }
         // Looking takes time, which would count as that of a failover.
-        let stopped = if self.was_paused.load(Relaxed) { self.entered() } else { Vec::new() };
+        let stopped = if self.was_paused.load(Relaxed) {
+            self.entered()
+        } else {
+            Vec::new()
+        };
         // The kernel ends a process namespace with its first process, none of the others can react.
         kill(self.init, Signal::KILL);
         // It is over when the last of them has been collected by its parent.
@@ -110,9 +138,16 @@ impl Drop for Host {
 
 /// Processes whose namespace of this `kind` is the one that `holder` made for its child.
 fn members(holder: &Child, kind: &str) -> Vec<i32> {
-    let Ok(own) = fs::read_link(format!("/proc/{}/ns/pid_for_children", holder.id())) else { return Vec::new() };
-    let all = fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    all.filter(|pid| fs::read_link(format!("/proc/{pid}/ns/{kind}")).is_ok_and(|of| of == own)).collect()
+    let Ok(own) = fs::read_link(format!("/proc/{}/ns/pid_for_children", holder.id())) else {
+        return Vec::new();
+    };
+    let all = fs::read_dir("/proc")
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    all.filter(|pid| fs::read_link(format!("/proc/{pid}/ns/{kind}")).is_ok_and(|of| of == own))
+        .collect()
 }
 
 /// Sends a signal; a process that has ended already is no error.

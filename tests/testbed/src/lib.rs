@@ -14,30 +14,53 @@ use std::process::{Child, Command, Output, Stdio};
 pub fn output(command: &mut Command, input: &str) -> io::Result<Output> {
     let mut child = spawn(command.stderr(Stdio::piped()))?;
     // If it has ended without reading, its own words say why.
-    let _ = child.stdin.take().map(|mut to| to.write_all(input.as_bytes()));
+    let _ = child
+        .stdin
+        .take()
+        .map(|mut to| to.write_all(input.as_bytes()));
     child.wait_with_output()
 }
 
 /// What a command says that has to succeed; its error output is in the error.
 pub fn run(command: &mut Command, input: &str) -> io::Result<String> {
-    let Output { status, stdout, stderr } = output(command, input)?;
+    let Output {
+        status,
+        stdout,
+        stderr,
+    } = output(command, input)?;
     if !status.success() {
-        return Err(io::Error::other(format!("{command:?} failed ({status}): {}", String::from_utf8_lossy(&stderr).trim())));
+        return Err(io::Error::other(format!(
+            "{command:?} failed ({status}): {}",
+            String::from_utf8_lossy(&stderr).trim()
+        )));
     }
     Ok(String::from_utf8_lossy(&stdout).into_owned())
 }
 
 fn spawn(command: &mut Command) -> io::Result<Child> {
     let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-    child.map_err(|why| io::Error::new(why.kind(), format!("cannot start `{}`: {why}", command.get_program().display())))
+    child.map_err(|why| {
+        io::Error::new(
+            why.kind(),
+            format!("cannot start `{}`: {why}", command.get_program().display()),
+        )
+    })
 }
 
 /// Starts `unshare`, and waits for the line `up` from inside: only then are the namespaces there.
 fn hold(unshare: &mut Command) -> io::Result<Child> {
     let (mut holder, mut line) = (spawn(unshare)?, [0; 3]);
-    if holder.stdout.as_mut().is_some_and(|out| out.read_exact(&mut line).is_ok()) && &line == b"up\n" {
+    if holder
+        .stdout
+        .as_mut()
+        .is_some_and(|out| out.read_exact(&mut line).is_ok())
+        && &line == b"up\n"
+    {
         return Ok(holder);
     }
     let _ = (holder.kill(), holder.wait());
-    Err(io::Error::new(io::ErrorKind::PermissionDenied, "namespaces are refused: is this root?"))
+    Err(io::Error::new(
+        io::ErrorKind::PermissionDenied,
+        "namespaces are refused: is this root?",
+    ))
 }

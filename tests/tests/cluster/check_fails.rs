@@ -6,7 +6,14 @@ use tests::cluster::Setup;
 
 #[test]
 fn the_other_node_serves() {
-    moves_to_the_other("c-check", Setup { check: Some("failover"), ..Setup::default() }, |lab, _| {
-        fs::write(lab.dir.join("a.sick"), "").expect("make it sick");
-    });
+    moves_to_the_other(
+        "c-check",
+        Setup {
+            check: Some("failover"),
+            ..Setup::default()
+        },
+        |lab, _| {
+            fs::write(lab.dir.join("a.sick"), "").expect("make it sick");
+        },
+    );
 }

@@ -38,8 +38,15 @@ tar -C "$root" -cf "$archive" .
 /// No registry is asked: the image is made of this machine's own programs, and both hosts import the same archive.
 fn pack(dir: &Path) -> PathBuf {
     let (root, archive) = (dir.join("root"), dir.join("image.tar"));
-    let words: Vec<_> = [root.as_path(), &archive, &hand()].iter().map(|path| path.as_os_str().to_owned()).collect();
-    let status = Command::new("sh").args(["-c", PACK, "-"]).args(words).status().expect("run a shell");
+    let words: Vec<_> = [root.as_path(), &archive, &hand()]
+        .iter()
+        .map(|path| path.as_os_str().to_owned())
+        .collect();
+    let status = Command::new("sh")
+        .args(["-c", PACK, "-"])
+        .args(words)
+        .status()
+        .expect("run a shell");
     assert!(status.success(), "the image cannot be packed");
     fs::remove_dir_all(root).expect("remove what was packed");
     archive
@@ -50,12 +57,28 @@ fn pack(dir: &Path) -> PathBuf {
 fn boot(host: &Host, archive: &Path) {
     let storage = host.dir.join("storage");
     host.run(["mount", "-t", "tmpfs", "tmpfs", "/run"]);
-    host.run(["sh", "-c", "umount -l /sys/fs/cgroup; mount -t cgroup2 none /sys/fs/cgroup"]);
+    host.run([
+        "sh",
+        "-c",
+        "umount -l /sys/fs/cgroup; mount -t cgroup2 none /sys/fs/cgroup",
+    ]);
     let fresh = !storage.exists();
     let words = "mkdir -p \"$1\" /var/lib/containers && mount --bind \"$1\" /var/lib/containers";
-    host.run(["sh".as_ref(), "-c".as_ref(), words.as_ref(), "-".as_ref(), storage.as_os_str()]);
+    host.run([
+        "sh".as_ref(),
+        "-c".as_ref(),
+        words.as_ref(),
+        "-".as_ref(),
+        storage.as_os_str(),
+    ]);
     if fresh {
-        host.run(["podman".as_ref(), "import".as_ref(), "-q".as_ref(), archive.as_os_str(), IMAGE.as_ref()]);
+        host.run([
+            "podman".as_ref(),
+            "import".as_ref(),
+            "-q".as_ref(),
+            archive.as_os_str(),
+            IMAGE.as_ref(),
+        ]);
     }
 }
 
@@ -64,7 +87,15 @@ fn a_container_moves_with_its_volume() {
     scenario("c-podman", LIMIT, |lab| {
         let (data, archive) = (lab.dir.join("data"), pack(&lab.dir));
         let on_boot = move |host: &Host| boot(host, &archive);
-        let mut site = Site::for_template(lab, Setup { witness: true, ..Setup::default() }, vec![data.clone()], Box::new(on_boot));
+        let mut site = Site::for_template(
+            lab,
+            Setup {
+                witness: true,
+                ..Setup::default()
+            },
+            vec![data.clone()],
+            Box::new(on_boot),
+        );
         fs::write(site.nodes[0].seen().join("open"), "").expect("write into the directory");
         site.make(
             "podman",
@@ -105,7 +136,13 @@ echo '{"default-runtime": "crun", "runtimes": {"crun": {"path": "/usr/bin/crun",
 "#;
 
 fn shell(host: &Host, words: &str, path: &Path) -> String {
-    host.run(["sh".as_ref(), "-c".as_ref(), format!("unset DOCKER_HOST; {words}").as_ref(), "-".as_ref(), path.as_os_str()])
+    host.run([
+        "sh".as_ref(),
+        "-c".as_ref(),
+        format!("unset DOCKER_HOST; {words}").as_ref(),
+        "-".as_ref(),
+        path.as_os_str(),
+    ])
 }
 
 fn install_docker(host: &Host) {
@@ -113,14 +150,23 @@ fn install_docker(host: &Host) {
 }
 
 fn wait_docker(host: &Host) {
-    let answers = || host.try_run(["docker", "--host=unix:///run/docker.sock", "ps"]).status.success().then_some(());
+    let answers = || {
+        host.try_run(["docker", "--host=unix:///run/docker.sock", "ps"])
+            .status
+            .success()
+            .then_some(())
+    };
     wait_for(WORK, answers).expect("Docker answers");
 }
 
 fn boot_docker(host: &Host, archive: &Path) {
     let fresh = !host.dir.join("storage").exists();
     install_docker(host);
-    shell(host, r#"setsid -f dockerd --log-level warn --data-root "$1/storage" >> "$1-docker.log" 2>&1"#, &host.dir);
+    shell(
+        host,
+        r#"setsid -f dockerd --log-level warn --data-root "$1/storage" >> "$1-docker.log" 2>&1"#,
+        &host.dir,
+    );
     wait_docker(host);
     if fresh {
         shell(host, &format!("docker import \"$1\" {IMAGE}"), archive);
@@ -132,9 +178,20 @@ fn with_docker(name: &'static str, settings: fn(&str, &Path) -> Vec<String>) {
     scenario(name, LIMIT, move |lab| {
         let (data, archive) = (lab.dir.join("data"), pack(&lab.dir));
         let on_boot = move |host: &Host| boot_docker(host, &archive);
-        let mut site = Site::for_template(lab, Setup { witness: true, ..Setup::default() }, vec![data.clone()], Box::new(on_boot));
+        let mut site = Site::for_template(
+            lab,
+            Setup {
+                witness: true,
+                ..Setup::default()
+            },
+            vec![data.clone()],
+            Box::new(on_boot),
+        );
         let mut settings = settings(&data.display().to_string(), &lab.dir);
-        settings.extend([format!("directory={}", data.display()), format!("address={}/24", site.virtual_address())]);
+        settings.extend([
+            format!("directory={}", data.display()),
+            format!("address={}/24", site.virtual_address()),
+        ]);
         settings.extend(["container=till", "stop_seconds=1", "strict=yes"].map(str::to_owned));
         site.make("docker", &settings);
         moves_and_returns(site, name);
@@ -174,24 +231,57 @@ fn a_compose_project_moves_with_its_volume() {
 fn the_engines_whole_storage_moves() {
     scenario("c-storage", LIMIT, |lab| {
         let (data, archive) = (lab.dir.join("data"), pack(&lab.dir));
-        let mut site = Site::for_template(lab, Setup::default(), vec![data.clone()], Box::new(install_docker));
-        site.make("mirror", &[format!("directory={}", data.display()), format!("command=dockerd --data-root {}/docker", data.display())]);
-        let engines = [("docker", ""), ("podman --root \"$1/podman\"", PODMAN_LIMITS)];
+        let mut site = Site::for_template(
+            lab,
+            Setup::default(),
+            vec![data.clone()],
+            Box::new(install_docker),
+        );
+        site.make(
+            "mirror",
+            &[
+                format!("directory={}", data.display()),
+                format!("command=dockerd --data-root {}/docker", data.display()),
+            ],
+        );
+        let engines = [
+            ("docker", ""),
+            ("podman --root \"$1/podman\"", PODMAN_LIMITS),
+        ];
         let [a, b] = [0, 1].map(|which| &site.nodes[which].host);
         let work = "cd /etc; echo *.txt $(cat changed.txt); echo more >> changed.txt; rm -f removed.txt; : > new.txt";
         wait_docker(a);
         for (engine, limits) in engines {
-            shell(a, &format!("{engine} import {} {IMAGE}", archive.display()), &data);
-            let run = format!("{engine} run --name kept --network=none {limits} {IMAGE} /bin/sh -c '{work}'");
-            assert_eq!(shell(a, &run, &data), "changed.txt removed.txt image\n", "{engine}");
+            shell(
+                a,
+                &format!("{engine} import {} {IMAGE}", archive.display()),
+                &data,
+            );
+            let run = format!(
+                "{engine} run --name kept --network=none {limits} {IMAGE} /bin/sh -c '{work}'"
+            );
+            assert_eq!(
+                shell(a, &run, &data),
+                "changed.txt removed.txt image\n",
+                "{engine}"
+            );
         }
         site.nodes[0].order_here("swap");
         site.wait_roles(1);
         // Only an overlay leaves whiteouts: neither has fallen back to copying.
-        assert_eq!(shell(b, "find \"$1\" -type c -name removed.txt", &data).lines().count(), engines.len());
+        assert_eq!(
+            shell(b, "find \"$1\" -type c -name removed.txt", &data)
+                .lines()
+                .count(),
+            engines.len()
+        );
         wait_docker(b);
         for (engine, _) in engines {
-            assert_eq!(shell(b, &format!("{engine} start --attach kept"), &data), "changed.txt new.txt image more\n", "{engine}");
+            assert_eq!(
+                shell(b, &format!("{engine} start --attach kept"), &data),
+                "changed.txt new.txt image more\n",
+                "{engine}"
+            );
         }
         site.stop_everywhere();
         site.must_be_equal();

@@ -10,7 +10,11 @@ fn engine_and_application_stay() {
         let mut site = Site::in_sync(lab, Setup::default());
         let (clients, watch) = (site.clients("c-daemon"), site.watch());
         clients.wait_by("a", 200, WORK);
-        let before = [site.nodes[0].engine(), site.nodes[0].application(), site.nodes[1].engine()];
+        let before = [
+            site.nodes[0].engine(),
+            site.nodes[0].application(),
+            site.nodes[1].engine(),
+        ];
         site.nodes[0].kill_daemon();
         clients.wait_by("a", 200, WORK);
         site.nodes[0].start_daemon();
@@ -24,7 +28,14 @@ fn engine_and_application_stay() {
         site.nodes[1].start_daemon();
         site.wait_roles(0);
         clients.wait_by("a", 200, WORK);
-        assert_eq!(before, [site.nodes[0].engine(), site.nodes[0].application(), site.nodes[1].engine()]);
+        assert_eq!(
+            before,
+            [
+                site.nodes[0].engine(),
+                site.nodes[0].application(),
+                site.nodes[1].engine()
+            ]
+        );
         // What was found again can still be handed over.
         site.nodes[0].order("swap", serde_json::json!({}));
         clients.wait_by("b", 200, WORK);

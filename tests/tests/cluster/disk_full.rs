@@ -13,7 +13,13 @@ const SMALL: u64 = 96;
 #[test]
 fn of_the_primary() {
     scenario("c-full-primary", LIMIT, |lab| {
-        let site = Site::in_sync(lab, Setup { small_disk: Some((0, SMALL)), ..Setup::default() });
+        let site = Site::in_sync(
+            lab,
+            Setup {
+                small_disk: Some((0, SMALL)),
+                ..Setup::default()
+            },
+        );
         let (clients, watch) = (site.clients("c-full-primary"), site.watch());
         clients.wait_by("a", 200, WORK);
         let application = site.nodes[0].application();
@@ -32,13 +38,26 @@ fn of_the_primary() {
         }
         drop(filler);
         // What needs no room is done and acknowledged all the same; nobody takes the lead away.
-        assert_eq!(site.nodes[0].shown()["phase"], "Prim", "{:#}", site.nodes[0].shown());
-        fs::write(site.nodes[0].seen().join("one more"), vec![1; 1 << 20]).expect_err("there is no room");
+        assert_eq!(
+            site.nodes[0].shown()["phase"],
+            "Prim",
+            "{:#}",
+            site.nodes[0].shown()
+        );
+        fs::write(site.nodes[0].seen().join("one more"), vec![1; 1 << 20])
+            .expect_err("there is no room");
         fs::remove_file(&name).expect("room can be made");
         clients.wait_by("a", 300, WORK);
         site.wait_roles(0);
-        assert_eq!(site.nodes[0].application(), application, "the application was stopped");
-        assert!(!site.nodes[0].codes().contains(&"degraded".to_owned()), "the primary's error dropped the secondary");
+        assert_eq!(
+            site.nodes[0].application(),
+            application,
+            "the application was stopped"
+        );
+        assert!(
+            !site.nodes[0].codes().contains(&"degraded".to_owned()),
+            "the primary's error dropped the secondary"
+        );
         site.judge(0, clients, Some(watch));
     });
 }
@@ -46,7 +65,13 @@ fn of_the_primary() {
 #[test]
 fn of_the_secondary() {
     scenario("c-full-secondary", LIMIT, |lab| {
-        let site = Site::in_sync(lab, Setup { small_disk: Some((1, SMALL)), ..Setup::default() });
+        let site = Site::in_sync(
+            lab,
+            Setup {
+                small_disk: Some((1, SMALL)),
+                ..Setup::default()
+            },
+        );
         let (clients, watch) = (site.clients("c-full-secondary"), site.watch());
         clients.wait_by("a", 200, WORK);
         let application = site.nodes[0].application();
@@ -62,7 +87,11 @@ fn of_the_secondary() {
         fs::remove_file(&name).expect("room is made");
         site.wait_roles(0);
         clients.wait_by("a", 200, WORK);
-        assert_eq!(site.nodes[0].application(), application, "the application was stopped");
+        assert_eq!(
+            site.nodes[0].application(),
+            application,
+            "the application was stopped"
+        );
         assert_eq!(clients.tally().by.len(), 1, "only the primary acknowledged");
         site.judge(0, clients, Some(watch));
     });

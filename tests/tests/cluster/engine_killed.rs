@@ -5,10 +5,19 @@ use tests::cluster::Setup;
 
 #[test]
 fn the_other_node_takes_over() {
-    moves_to_the_other("c-engine", Setup::default(), |_, site| site.nodes[0].kill("engine"));
+    moves_to_the_other("c-engine", Setup::default(), |_, site| {
+        site.nodes[0].kill("engine")
+    });
 }
 
 #[test]
 fn over_io_uring() {
-    moves_to_the_other("c-engine-ring", Setup { io_uring: true, ..Setup::default() }, |_, site| site.nodes[0].kill("engine"));
+    moves_to_the_other(
+        "c-engine-ring",
+        Setup {
+            io_uring: true,
+            ..Setup::default()
+        },
+        |_, site| site.nodes[0].kill("engine"),
+    );
 }

@@ -31,7 +31,12 @@ fn start(lab: &std::sync::Arc<tests::lab::Lab>, count: usize) -> (Host, Etcd) {
 }
 
 fn plain(count: usize) -> config::Etcd {
-    config::Etcd { endpoints: endpoints(HERE, count), ca: None, identity: None, login: None }
+    config::Etcd {
+        endpoints: endpoints(HERE, count),
+        ca: None,
+        identity: None,
+        login: None,
+    }
 }
 
 /// Node `name`, which has a disk of its own.
@@ -46,22 +51,51 @@ fn generation(number: u128) -> Uuid {
 }
 
 fn claim(by: u16, next: u128) -> WitnessRequest {
-    WitnessRequest::Claim { by: NodeId(by), lineage: vec![generation(1)], next: generation(next) }
+    WitnessRequest::Claim {
+        by: NodeId(by),
+        lineage: vec![generation(1)],
+        next: generation(next),
+    }
 }
 
 /// Asks until there is an answer.
 fn ask(client: &WitnessClient, request: &WitnessRequest) -> Reply {
     let mut failed = None;
-    let answer = wait_for(WORK, || client.ask(SET, request, CALL).map_err(|why| failed = Some(why)).ok());
+    let answer = wait_for(WORK, || {
+        client
+            .ask(SET, request, CALL)
+            .map_err(|why| failed = Some(why))
+            .ok()
+    });
     answer.unwrap_or_else(|| panic!("no answer: {failed:?}"))
 }
 
 /// The pair of generation 1 is in sync.
 fn register(client: &WitnessClient) {
-    let Reply::Known { incarnation, record } = ask(client, &WitnessRequest::Query) else { panic!("a query is answered") };
-    let (version, in_sync) = (record.map_or(0, |record| record.version), vec![NodeId(1), NodeId(2)]);
-    let request = WitnessRequest::Register { incarnation, version, generation: generation(1), primary: NodeId(1), in_sync };
-    assert_eq!(ask(client, &request), Reply::Granted { generation: generation(1) });
+    let Reply::Known {
+        incarnation,
+        record,
+    } = ask(client, &WitnessRequest::Query)
+    else {
+        panic!("a query is answered")
+    };
+    let (version, in_sync) = (
+        record.map_or(0, |record| record.version),
+        vec![NodeId(1), NodeId(2)],
+    );
+    let request = WitnessRequest::Register {
+        incarnation,
+        version,
+        generation: generation(1),
+        primary: NodeId(1),
+        in_sync,
+    };
+    assert_eq!(
+        ask(client, &request),
+        Reply::Granted {
+            generation: generation(1)
+        }
+    );
 }
 
 fn is_granted(reply: &Reply) -> bool {
@@ -73,20 +107,44 @@ fn one_claim_is_granted_whatever_happens_to_the_members() {
     scenario("c-etcd-members", LIMIT, |lab| {
         let (host, mut etcd) = start(lab, 3);
         let nodes = [1u16, 2].map(|node| client(&host, &node.to_string(), plain(3)));
-        assert_eq!(ask(&nodes[0], &claim(1, 2)), Reply::Blank, "nobody has registered");
+        assert_eq!(
+            ask(&nodes[0], &claim(1, 2)),
+            Reply::Blank,
+            "nobody has registered"
+        );
         register(&nodes[0]);
         let replies: Vec<Reply> = std::thread::scope(|scope| {
             let one = |number: u16| {
                 let nodes = &nodes;
-                scope.spawn(move || ask(&nodes[usize::from(number % 2)], &claim(1 + number % 2, 10 + u128::from(number))))
+                scope.spawn(move || {
+                    ask(
+                        &nodes[usize::from(number % 2)],
+                        &claim(1 + number % 2, 10 + u128::from(number)),
+                    )
+                })
             };
             let all: Vec<_> = (0..8).map(one).collect();
-            all.into_iter().map(|claim| claim.join().expect("asking does not panic")).collect()
+            all.into_iter()
+                .map(|claim| claim.join().expect("asking does not panic"))
+                .collect()
         });
-        assert_eq!(replies.iter().filter(|reply| is_granted(reply)).count(), 1, "{replies:?}");
-        let won = replies.iter().position(is_granted).expect("one was granted") as u16;
-        let (winner, same) = (&nodes[usize::from(won % 2)], claim(1 + won % 2, 10 + u128::from(won)));
-        assert!(is_granted(&ask(winner, &same)), "the same request gets the same answer");
+        assert_eq!(
+            replies.iter().filter(|reply| is_granted(reply)).count(),
+            1,
+            "{replies:?}"
+        );
+        let won = replies
+            .iter()
+            .position(is_granted)
+            .expect("one was granted") as u16;
+        let (winner, same) = (
+            &nodes[usize::from(won % 2)],
+            claim(1 + won % 2, 10 + u128::from(won)),
+        );
+        assert!(
+            is_granted(&ask(winner, &same)),
+            "the same request gets the same answer"
+        );
 
         // Those who ask the leader first wait for it in vain, and go on to another member.
         let leader = etcd.leader(&host);
@@ -95,7 +153,9 @@ fn one_claim_is_granted_whatever_happens_to_the_members() {
         etcd.members[leader].as_ref().expect("it runs").thaw();
 
         let left = etcd.leader(&host);
-        (0..3).filter(|&which| which != left).for_each(|which| etcd.kill(which));
+        (0..3)
+            .filter(|&which| which != left)
+            .for_each(|which| etcd.kill(which));
         for request in [&same, &WitnessRequest::Query] {
             let answer = winner.ask(SET, request, CALL);
             assert!(answer.is_err(), "answered without a majority: {answer:?}");
@@ -116,13 +176,22 @@ fn a_snapshot_that_is_put_back_grants_nothing() {
         // As their daemons do at their start, and every half minute.
         for (client, name) in nodes.iter().zip(["1", "2"]) {
             client.remember().expect("start a thread");
-            let noted = || host.dir.join(name).join("etcd-count").exists().then_some(());
+            let noted = || {
+                host.dir
+                    .join(name)
+                    .join("etcd-count")
+                    .exists()
+                    .then_some(())
+            };
             assert!(wait_for(WORK, noted).is_some(), "node {name} notes nothing");
         }
         assert!(is_granted(&ask(&nodes[1], &claim(2, 2))));
         // The control: whoever remembers nothing is granted the same generation again.
         etcd.put_back(&host, &snapshot);
-        assert!(is_granted(&ask(&client(&host, "forgetful", plain(1)), &claim(1, 3))));
+        assert!(is_granted(&ask(
+            &client(&host, "forgetful", plain(1)),
+            &claim(1, 3)
+        )));
 
         etcd.put_back(&host, &snapshot);
         assert_eq!(ask(&nodes[0], &claim(1, 3)), Reply::Blank);
@@ -147,20 +216,35 @@ fn with_certificates_and_a_user() {
             path
         };
         // It vouches for itself, at both ends.
-        let mut wanted = rcgen::CertificateParams::new(vec![HERE.to_string()]).expect("an address is a subject");
+        let mut wanted =
+            rcgen::CertificateParams::new(vec![HERE.to_string()]).expect("an address is a subject");
         // A common name would be refused on the way for JSON where there are users.
         wanted.distinguished_name = rcgen::DistinguishedName::new();
-        wanted.distinguished_name.push(rcgen::DnType::OrganizationName, "pair");
+        wanted
+            .distinguished_name
+            .push(rcgen::DnType::OrganizationName, "pair");
         let private = rcgen::KeyPair::generate().expect("make a key");
         let made = wanted.self_signed(&private).expect("make a certificate");
-        let (certificate, key) = (write("cert.pem", &made.pem()), write("key.pem", &private.serialize_pem()));
+        let (certificate, key) = (
+            write("cert.pem", &made.pem()),
+            write("key.pem", &private.serialize_pem()),
+        );
         let words = |names: [&str; 3]| {
             let files = [&certificate, &key, &certificate].map(|file| file.display().to_string());
-            names.iter().zip(files).flat_map(|(name, file)| [(*name).to_owned(), file]).collect::<Vec<_>>()
+            names
+                .iter()
+                .zip(files)
+                .flat_map(|(name, file)| [(*name).to_owned(), file])
+                .collect::<Vec<_>>()
         };
         let mut member = words(["--cert-file", "--key-file", "--trusted-ca-file"]);
         member.push("--client-cert-auth".to_owned());
-        let etcd = Etcd::start(&host, HERE, 1, Some([member, words(["--cert", "--key", "--cacert"])]));
+        let etcd = Etcd::start(
+            &host,
+            HERE,
+            1,
+            Some([member, words(["--cert", "--key", "--cacert"])]),
+        );
         for order in [
             "user add root:secret",
             "user grant-role root root",
@@ -182,9 +266,22 @@ fn with_certificates_and_a_user() {
         let node = client(&host, "1", whole.clone());
         register(&node);
         assert!(is_granted(&ask(&node, &claim(2, 2))));
-        let refused = |etcd: config::Etcd| client(&host, "2", etcd).ask(SET, &WitnessRequest::Query, WORK).expect_err("it is let in");
-        assert!(matches!(refused(config::Etcd { login: None, ..whole.clone() }), CallError::Refused(_)));
-        let stranger = refused(config::Etcd { identity: None, ..whole.clone() });
+        let refused = |etcd: config::Etcd| {
+            client(&host, "2", etcd)
+                .ask(SET, &WitnessRequest::Query, WORK)
+                .expect_err("it is let in")
+        };
+        assert!(matches!(
+            refused(config::Etcd {
+                login: None,
+                ..whole.clone()
+            }),
+            CallError::Refused(_)
+        ));
+        let stranger = refused(config::Etcd {
+            identity: None,
+            ..whole.clone()
+        });
         assert!(matches!(stranger, CallError::Interrupted(_)), "{stranger}");
         write("password", "wrong");
         assert!(matches!(refused(whole.clone()), CallError::Refused(_)));

@@ -46,7 +46,9 @@ fn make_module(node: &Node, address: Ipv4Addr, file: &str) {
         "unit=none".to_owned(),
     ];
     let mut words = vec!["module", "create", "web", "--from", "nginx"];
-    settings.iter().for_each(|setting| words.extend(["--set", setting]));
+    settings
+        .iter()
+        .for_each(|setting| words.extend(["--set", setting]));
     node.operate(words);
 }
 
@@ -60,7 +62,8 @@ fn farm(lab: &std::sync::Arc<Lab>) -> (Site, Ipv4Addr) {
         node.start_daemon();
     }
     for node in &site.nodes {
-        node.ask("start", &json!({ "module": "web", "node": node.name })).expect("it is carried out");
+        node.ask("start", &json!({ "module": "web", "node": node.name }))
+            .expect("it is carried out");
     }
     (site, address)
 }
@@ -69,11 +72,29 @@ fn farm(lab: &std::sync::Arc<Lab>) -> (Site, Ipv4Addr) {
 fn served(site: &Site, address: Ipv4Addr, asked: usize) -> Vec<(String, String)> {
     let hub = site.address(9);
     let ask = |port: u16| {
-        let words = format!("curl --silent --max-time 2 --local-port {port} http://{address}:{PORT}/; true");
+        let words = format!(
+            "curl --silent --max-time 2 --local-port {port} http://{address}:{PORT}/; true"
+        );
         let host = site.hub.run(["sh", "-c", &words]);
-        let told = site.nodes[asked].operate(["farm", "whose", format!("{hub}:{port}").as_str(), "web", "--json"]);
+        let told = site.nodes[asked].operate([
+            "farm",
+            "whose",
+            format!("{hub}:{port}").as_str(),
+            "web",
+            "--json",
+        ]);
         let told: serde_json::Value = serde_json::from_str(&told).expect("JSON");
-        (host.rsplit('-').next().unwrap_or_default().trim().to_owned(), told["rules"][0]["server"].as_str().unwrap_or_default().to_owned())
+        (
+            host.rsplit('-')
+                .next()
+                .unwrap_or_default()
+                .trim()
+                .to_owned(),
+            told["rules"][0]["server"]
+                .as_str()
+                .unwrap_or_default()
+                .to_owned(),
+        )
     };
     ports().map(ask).collect()
 }
@@ -91,7 +112,10 @@ fn until(site: &Site, address: Ipv4Addr, asked: usize, what: &str, fits: Fits<'_
 
 /// All clients are where the share function says, and both have some.
 fn shared(clients: &[(String, String)]) -> bool {
-    clients.iter().all(|(by, told)| by == told) && ["a", "b"].iter().all(|name| clients.iter().any(|(by, _)| by == name))
+    clients.iter().all(|(by, told)| by == told)
+        && ["a", "b"]
+            .iter()
+            .all(|name| clients.iter().any(|(by, _)| by == name))
 }
 
 fn all_by(name: &'static str) -> impl Fn(&[(String, String)]) -> bool {
@@ -112,11 +136,20 @@ fn nginx_on_two_nodes_shares_one_address() {
         until(&site, address, 0, "all at a", &all_by("a"));
         site.nodes[0].operate(["start", "web", "--node", "b"]);
         until(&site, address, 1, "shared after a return", &shared);
-        let rules = |node: &Node| node.host.run(["nft", "list", "tables"]).matches("understudy_farm_web").count();
+        let rules = |node: &Node| {
+            node.host
+                .run(["nft", "list", "tables"])
+                .matches("understudy_farm_web")
+                .count()
+        };
         assert!(rules(&site.nodes[0]) > 0);
         site.nodes[0].operate(["stop", "web"]);
         for node in &site.nodes {
-            assert!(wait_for(SOON, || (rules(node) == 0).then_some(())).is_some(), "{}: rules are left", node.name);
+            assert!(
+                wait_for(SOON, || (rules(node) == 0).then_some(())).is_some(),
+                "{}: rules are left",
+                node.name
+            );
         }
     });
 }

@@ -11,7 +11,13 @@ const TIMES: usize = 15;
 #[test]
 fn roles_do_not_move() {
     scenario("c-flapping", LIMIT * 2, |lab| {
-        let site = Site::in_sync(lab, Setup { witness: true, ..Setup::default() });
+        let site = Site::in_sync(
+            lab,
+            Setup {
+                witness: true,
+                ..Setup::default()
+            },
+        );
         let (clients, watch) = (site.clients("c-flapping"), site.watch());
         clients.wait_by("a", 200, WORK);
         let application = site.nodes[0].application();
@@ -40,7 +46,11 @@ fn roles_do_not_move() {
         }
         site.wait_roles(0);
         clients.wait_by("a", 200, WORK);
-        assert_eq!(site.nodes[0].application(), application, "the application was stopped");
+        assert_eq!(
+            site.nodes[0].application(),
+            application,
+            "the application was stopped"
+        );
         assert_eq!(clients.tally().by.len(), 1, "only the primary acknowledged");
         site.judge(0, clients, Some(watch));
     });

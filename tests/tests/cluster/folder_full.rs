@@ -12,15 +12,27 @@ use tests::lab::scenario;
 #[test]
 fn whoever_is_left_serves() {
     scenario("c-run-full", LIMIT, |lab| {
-        let mut site = Site::prepare(lab, Setup { witness: true, ..Setup::default() });
+        let mut site = Site::prepare(
+            lab,
+            Setup {
+                witness: true,
+                ..Setup::default()
+            },
+        );
         site.nodes.iter().for_each(|node| node.small_run());
         site.nodes[0].log = Some(full_disk);
         site.nodes[1].log = Some(closed_pipe);
         site.first_start();
         site.nodes.iter().for_each(|node| node.fill_run());
-        let (text, (code, check)) = (site.nodes[0].operate(["status"]), site.nodes[0].try_operate(["status", "--check"]));
+        let (text, (code, check)) = (
+            site.nodes[0].operate(["status"]),
+            site.nodes[0].try_operate(["status", "--check"]),
+        );
         assert!(text.contains("run is nearly full"), "{text}");
-        assert!(code == Some(1) && check.contains("run is nearly full"), "{code:?} {check}");
+        assert!(
+            code == Some(1) && check.contains("run is nearly full"),
+            "{code:?} {check}"
+        );
 
         let (clients, watch) = (site.clients("c-run-full"), site.watch());
         clients.wait_by("a", 200, WORK);
@@ -49,7 +61,11 @@ fn whoever_is_left_serves() {
 /// The number of a daemon's last start, as its disk has it.
 fn epoch(site: &Site, which: usize) -> u64 {
     let host = &site.nodes[which].host;
-    std::fs::read_to_string(host.view(&host.dir.join("state/epoch"))).expect("read").trim().parse().expect("a number")
+    std::fs::read_to_string(host.view(&host.dir.join("state/epoch")))
+        .expect("read")
+        .trim()
+        .parse()
+        .expect("a number")
 }
 
 /// The same of the state directories, the witness' included, which are as full after each boot. An operator's order was forgotten by
@@ -57,7 +73,13 @@ fn epoch(site: &Site, which: usize) -> u64 {
 #[test]
 fn whoever_is_left_serves_without_a_state_directory() {
     scenario("c-state-full", LIMIT, |lab| {
-        let mut site = Site::prepare(lab, Setup { witness: true, ..Setup::default() });
+        let mut site = Site::prepare(
+            lab,
+            Setup {
+                witness: true,
+                ..Setup::default()
+            },
+        );
         site.kill_witness();
         let memory = site.hub.small_disk("state", "ext4", 8);
         site.start_witness();
@@ -81,7 +103,10 @@ fn whoever_is_left_serves_without_a_state_directory() {
             site.nodes[lost].small_state();
             site.nodes[lost].start_daemon();
             site.wait_roles(left);
-            assert!(epoch(&site, lost) > before, "this start is not counted: with a clock that steps back the next one would seem older");
+            assert!(
+                epoch(&site, lost) > before,
+                "this start is not counted: with a clock that steps back the next one would seem older"
+            );
         }
         site.nodes[1].order("swap", json!({}));
         site.wait_roles(0);
@@ -98,11 +123,17 @@ fn whoever_is_left_serves_without_a_state_directory() {
         site.wait_roles(0);
         clients.wait_by("a", 200, WORK);
         // With room again, what happens is recorded behind what could not be.
-        let state = site.nodes[0].host.view(&site.nodes[0].host.dir.join("state"));
+        let state = site.nodes[0]
+            .host
+            .view(&site.nodes[0].host.dir.join("state"));
         std::fs::remove_file(state.join("filler")).expect("make room");
         site.nodes[0].order("swap", json!({}));
         site.wait_roles(1);
-        assert!(site.nodes[0].codes().iter().any(|code| code == "in_sync"), "{:?}", site.nodes[0].codes());
+        assert!(
+            site.nodes[0].codes().iter().any(|code| code == "in_sync"),
+            "{:?}",
+            site.nodes[0].codes()
+        );
         site.judge(1, clients, Some(watch));
     });
 }

@@ -14,7 +14,14 @@ fn an_address_on_both_hosts_is_found() {
         let alone = site.watch();
         let put = |which: usize, verb: &str| {
             let node = &site.nodes[which];
-            node.host.run(["ip", "address", verb, &format!("{address}/24"), "dev", &node.interface(0)]);
+            node.host.run([
+                "ip",
+                "address",
+                verb,
+                &format!("{address}/24"),
+                "dev",
+                &node.interface(0),
+            ]);
         };
         put(0, "add");
         assert!(holder::has(site.nodes[0].host.first_process(), address));
@@ -22,7 +29,10 @@ fn an_address_on_both_hosts_is_found() {
         alone.stop().must_be_one();
         let both = site.watch();
         put(1, "add");
-        assert!(wait_for(SOON, || both.has_found().then_some(())).is_some(), "the judge sees nothing");
+        assert!(
+            wait_for(SOON, || both.has_found().then_some(())).is_some(),
+            "the judge sees nothing"
+        );
         put(1, "del");
         assert!(!both.stop().both.is_empty());
     });

@@ -32,13 +32,30 @@ fn both_go_on_and_are_healed() {
         let notes = first.stop();
         check_final(&notes, &read_all(&site.nodes[0].seen(), 1)).must_be_clean();
         // Both nodes say so, wherever it lies.
-        let keeps = |shown: &Value| shown["kept"][0]["node"] == "b" && shown["kept"][0]["whole"] == true;
-        let kept = site.nodes.iter().map(|node| node.wait("showing what is kept", SOON, keeps)).last().expect("there are two");
+        let keeps =
+            |shown: &Value| shown["kept"][0]["node"] == "b" && shown["kept"][0]["whole"] == true;
+        let kept = site
+            .nodes
+            .iter()
+            .map(|node| node.wait("showing what is kept", SOON, keeps))
+            .last()
+            .expect("there are two");
         let id = kept["kept"][0]["id"].as_str().expect("a name").to_owned();
         let place = site.nodes[1].host.dir.join("lost");
-        site.nodes[0].operate(["kept", MODULE, "export", &id, place.to_str().expect("a plain name")]);
+        site.nodes[0].operate([
+            "kept",
+            MODULE,
+            "export",
+            &id,
+            place.to_str().expect("a plain name"),
+        ]);
         let mut seen = read_all(&place, 2);
-        seen.retain(|(register, _)| matches!(register, Register::Slot(1, _) | Register::Log(1) | Register::Name(1, _)));
+        seen.retain(|(register, _)| {
+            matches!(
+                register,
+                Register::Slot(1, _) | Register::Log(1) | Register::Name(1, _)
+            )
+        });
         let verdict = check_final(&lost, &seen);
         assert!(verdict.acknowledged > 0);
         verdict.must_be_clean();

@@ -6,7 +6,13 @@ use tests::lab::scenario;
 
 fn the_application_stays(name: &'static str, cut: fn(&Site, bool)) {
     scenario(name, LIMIT, move |lab| {
-        let site = Site::in_sync(lab, Setup { witness: true, ..Setup::default() });
+        let site = Site::in_sync(
+            lab,
+            Setup {
+                witness: true,
+                ..Setup::default()
+            },
+        );
         let (clients, watch) = (site.clients(name), site.watch());
         clients.wait_by("a", 200, WORK);
         let application = site.nodes[0].application();

@@ -13,12 +13,25 @@ const REST: Duration = Duration::from_millis(50);
 #[test]
 fn all_fail_over_together() {
     scenario("c-many", Duration::from_secs(400), |lab| {
-        let mut site = Site::prepare(lab, Setup { modules: MODULES, witness: true, ..Setup::default() });
+        let mut site = Site::prepare(
+            lab,
+            Setup {
+                modules: MODULES,
+                witness: true,
+                ..Setup::default()
+            },
+        );
         site.many_first_start(WORK * 4);
-        let clients: Vec<_> = (0..MODULES).map(|number| site.clients_of(number, PATIENCE, REST)).collect();
-        clients.iter().for_each(|clients| clients.wait_by("a", 20, WORK));
+        let clients: Vec<_> = (0..MODULES)
+            .map(|number| site.clients_of(number, PATIENCE, REST))
+            .collect();
+        clients
+            .iter()
+            .for_each(|clients| clients.wait_by("a", 20, WORK));
         site.power_off(0);
-        clients.iter().for_each(|clients| clients.wait_by("b", 20, WORK * 2));
+        clients
+            .iter()
+            .for_each(|clients| clients.wait_by("b", 20, WORK * 2));
         site.power_on(0);
         site.wait_all_on(1);
         for (number, clients) in clients.into_iter().enumerate() {

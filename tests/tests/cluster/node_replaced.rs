@@ -19,12 +19,25 @@ fn joins(site: &mut Site, watch: &Watch) {
     site.nodes[0].order_here("start");
     site.wait_roles(1);
     // Both run the same file, the one that was told of the new server without a restart.
-    let same = || site.nodes.iter().all(|node| node.ask("status", &json!({})).is_ok_and(|status| one_digest(&status)));
-    assert!(wait_for(SOON, || same().then_some(())).is_some(), "{:#}", site.nodes[1].ask("status", &json!({})).unwrap_or_default());
+    let same = || {
+        site.nodes.iter().all(|node| {
+            node.ask("status", &json!({}))
+                .is_ok_and(|status| one_digest(&status))
+        })
+    };
+    assert!(
+        wait_for(SOON, || same().then_some(())).is_some(),
+        "{:#}",
+        site.nodes[1].ask("status", &json!({})).unwrap_or_default()
+    );
 }
 
 fn one_digest(status: &Value) -> bool {
-    status["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(|node| node["config_digest"] == nodes[0]["config_digest"]))
+    status["nodes"].as_array().is_some_and(|nodes| {
+        nodes
+            .iter()
+            .all(|node| node["config_digest"] == nodes[0]["config_digest"])
+    })
 }
 
 fn dies(site: &mut Site, watch: &Watch, label: &str) {
@@ -37,7 +50,9 @@ fn dies(site: &mut Site, watch: &Watch, label: &str) {
 fn is_refused(shown: &Value) -> bool {
     shown["reason_code"] == "replaced"
         && shown["state"] == "WAIT"
-        && shown["reason"].as_str().is_some_and(|why| why.contains("as node a on 20"))
+        && shown["reason"]
+            .as_str()
+            .is_some_and(|why| why.contains("as node a on 20"))
 }
 
 fn serves_nothing(site: &Site) {
@@ -50,8 +65,14 @@ fn serves_nothing(site: &Site) {
 fn leads_nothing(site: &Site) {
     let node = &site.nodes[0];
     let shown = node.shown();
-    assert!(node.application().is_none() && shown["state"] != "ALONE" && shown["state"] != "PRIM", "{shown:#}");
-    assert!(!holder::has(node.host.first_process(), site.virtual_address()));
+    assert!(
+        node.application().is_none() && shown["state"] != "ALONE" && shown["state"] != "PRIM",
+        "{shown:#}"
+    );
+    assert!(!holder::has(
+        node.host.first_process(),
+        site.virtual_address()
+    ));
 }
 
 fn a_server_is_replaced(name: &'static str, setup: Setup) {
@@ -60,14 +81,19 @@ fn a_server_is_replaced(name: &'static str, setup: Setup) {
         let mut site = Site::in_sync(lab, setup);
         let (clients, watch) = (site.clients(name), site.watch());
         clients.wait_by("a", 300, WORK);
-        let why = site.nodes[1].ask("node-replace", &json!({ "node": "a" })).expect_err("its server is there");
+        let why = site.nodes[1]
+            .ask("node-replace", &json!({ "node": "a" }))
+            .expect_err("its server is there");
         assert!(why.contains("its daemon answers"), "{why}");
         crate::console::make_user(&site, 1);
         dies(&mut site, &watch, "former");
         clients.wait_by("b", 300, WORK);
         let application = site.nodes[1].application();
         let told = site.nodes[1].operate(["node", "replace", "a"]);
-        assert!(told.contains("a is replaced") && told.contains(&format!("mirrors {MODULE}")), "{told}");
+        assert!(
+            told.contains("a is replaced") && told.contains(&format!("mirrors {MODULE}")),
+            "{told}"
+        );
 
         assert!(!site.nodes[0].host.dir.join("config/users.toml").exists());
         joins(&mut site, &watch);
@@ -87,7 +113,9 @@ fn a_server_is_replaced(name: &'static str, setup: Setup) {
             // Nobody tells it but the witness, which knows what went on without it.
             site.cut_between(0, true);
             site.nodes[0].start_daemon();
-            site.nodes[0].wait("refused by the witness", SOON, |shown| shown["data"] == "outdated" && shown["state"] == "WAIT");
+            site.nodes[0].wait("refused by the witness", SOON, |shown| {
+                shown["data"] == "outdated" && shown["state"] == "WAIT"
+            });
             serves_nothing(&site);
             site.cut_between(0, false);
         } else {
@@ -95,10 +123,22 @@ fn a_server_is_replaced(name: &'static str, setup: Setup) {
         }
         site.nodes[0].wait("told that it was replaced", SOON, is_refused);
         serves_nothing(&site);
-        site.nodes[1].wait("seen there", SOON, |_| site.nodes[1].codes().contains(&"replaced_returned".to_owned()));
+        site.nodes[1].wait("seen there", SOON, |_| {
+            site.nodes[1]
+                .codes()
+                .contains(&"replaced_returned".to_owned())
+        });
         assert!(site.nodes[0].codes().contains(&"replaced".to_owned()));
-        let why = site.nodes[0].ask("promote", &json!({ "module": MODULE, "node": "a", "accept": "outdated" })).expect_err("replaced");
-        assert!(why.contains("no promotion: this server was replaced"), "{why}");
+        let why = site.nodes[0]
+            .ask(
+                "promote",
+                &json!({ "module": MODULE, "node": "a", "accept": "outdated" }),
+            )
+            .expect_err("replaced");
+        assert!(
+            why.contains("no promotion: this server was replaced"),
+            "{why}"
+        );
         // Also where nobody can tell it again.
         site.plug(0, false);
         site.nodes[0].kill_daemon();
@@ -107,7 +147,11 @@ fn a_server_is_replaced(name: &'static str, setup: Setup) {
         serves_nothing(&site);
         clients.wait_by("b", 200, WORK);
         let found = differences(&before, &site.nodes[0].bare(), &Ignore::default());
-        assert!(found.is_empty(), "the former disk was changed:\n{}", found.join("\n"));
+        assert!(
+            found.is_empty(),
+            "the former disk was changed:\n{}",
+            found.join("\n")
+        );
         watch.excuse(0);
         site.power_off(0);
         site.take_disk(0, "former");
@@ -118,11 +162,20 @@ fn a_server_is_replaced(name: &'static str, setup: Setup) {
         site.copy_configuration(0);
         watch.back(0, site.nodes[0].host.first_process());
         site.nodes[0].start_daemon();
-        let refused = |_: &Value| site.nodes[0].order("log", json!({ "count": 1000 })).to_string().contains("this disk was replaced");
+        let refused = |_: &Value| {
+            site.nodes[0]
+                .order("log", json!({ "count": 1000 }))
+                .to_string()
+                .contains("this disk was replaced")
+        };
         site.nodes[0].wait("refused by its disk", SOON, refused);
         leads_nothing(&site);
         let found = differences(&before, &site.nodes[0].bare(), &Ignore::default());
-        assert!(found.is_empty(), "the former disk was changed:\n{}", found.join("\n"));
+        assert!(
+            found.is_empty(),
+            "the former disk was changed:\n{}",
+            found.join("\n")
+        );
         watch.excuse(0);
         site.power_off(0);
         site.take_disk(0, "former");
@@ -131,7 +184,11 @@ fn a_server_is_replaced(name: &'static str, setup: Setup) {
         site.put_disk(0, "next");
         joins(&mut site, &watch);
         clients.wait_by("b", 200, WORK);
-        assert_eq!(site.nodes[1].application(), application, "the application was stopped");
+        assert_eq!(
+            site.nodes[1].application(),
+            application,
+            "the application was stopped"
+        );
         assert_eq!(clients.tally().by.len(), 2);
         site.judge(1, clients, Some(watch));
     });
@@ -144,5 +201,11 @@ fn without_a_quorum() {
 
 #[test]
 fn with_a_witness() {
-    a_server_is_replaced("c-replaced-witness", Setup { witness: true, ..Setup::default() });
+    a_server_is_replaced(
+        "c-replaced-witness",
+        Setup {
+            witness: true,
+            ..Setup::default()
+        },
+    );
 }

@@ -18,7 +18,15 @@ use tests::ledger::Register;
 
 #[test]
 fn a_primary_that_wakes_late_acknowledges_nothing() {
-    wakes_late("c-paused", Setup { witness: true, ..Setup::default() }, |_| (), |_| ());
+    wakes_late(
+        "c-paused",
+        Setup {
+            witness: true,
+            ..Setup::default()
+        },
+        |_| (),
+        |_| (),
+    );
 }
 
 /// The etcd that let the other node take over is put back to when both were in sync, and the one that wakes hears nobody else.
@@ -28,14 +36,24 @@ fn nor_by_the_word_of_an_old_snapshot() {
     let saved = snapshot.clone();
     let save = move |site: &mut Site| {
         let etcd = site.etcd.as_ref().expect("it is the quorum");
-        let memory = etcd.control(&site.hub, &["get", "--print-value-only", "understudy/lab/memory"]);
+        let memory = etcd.control(
+            &site.hub,
+            &["get", "--print-value-only", "understudy/lab/memory"],
+        );
         let memory: Value = serde_json::from_str(&memory).expect("it is JSON");
         let _ = saved.set(etcd.save(&site.hub));
         // Each start of a daemon is noted, as every half minute is.
         site.nodes[0].end_daemon();
         site.nodes[0].start_daemon();
         let count = site.nodes[0].host.dir.join("state/etcd-count");
-        let noted = || fs::read_to_string(&count).ok()?.trim().parse::<u64>().ok().filter(|count| Some(*count) > memory["count"].as_u64());
+        let noted = || {
+            fs::read_to_string(&count)
+                .ok()?
+                .trim()
+                .parse::<u64>()
+                .ok()
+                .filter(|count| Some(*count) > memory["count"].as_u64())
+        };
         assert!(wait_for(WORK, noted).is_some(), "nothing is noted");
         site.wait_roles(0);
     };
@@ -44,7 +62,16 @@ fn nor_by_the_word_of_an_old_snapshot() {
         let etcd = site.etcd.as_mut().expect("it is the quorum");
         etcd.put_back(&site.hub, snapshot.get().expect("it was saved"));
     };
-    wakes_late("c-paused-etcd", Setup { witness: true, etcd: true, ..Setup::default() }, save, put_back);
+    wakes_late(
+        "c-paused-etcd",
+        Setup {
+            witness: true,
+            etcd: true,
+            ..Setup::default()
+        },
+        save,
+        put_back,
+    );
 }
 
 fn wakes_late(
@@ -63,7 +90,13 @@ fn wakes_late(
         clients.wait_by("b", 200, WORK);
         meanwhile(&mut site);
         // A client of its own that was late as well: it must not hear a yes from the one that wakes.
-        let order = Order { number: 1, register: Register::Log(THREADS), version: 1, removes: false, sync: false };
+        let order = Order {
+            number: 1,
+            register: Register::Log(THREADS),
+            version: 1,
+            removes: false,
+            sync: false,
+        };
         let (hub, own) = (site.hub.first_process(), site.own_socket(0));
         let late = std::thread::spawn(move || {
             (0..60)
@@ -75,9 +108,15 @@ fn wakes_late(
                 .next()
         });
         site.nodes[0].thaw();
-        assert_eq!(late.join().expect("asking does not panic"), None, "acknowledged after the other node took over");
+        assert_eq!(
+            late.join().expect("asking does not panic"),
+            None,
+            "acknowledged after the other node took over"
+        );
         site.cut_between(0, false);
-        let gone = || (!holder::has(site.nodes[0].host.first_process(), site.virtual_address())).then_some(());
+        let gone = || {
+            (!holder::has(site.nodes[0].host.first_process(), site.virtual_address())).then_some(())
+        };
         assert!(wait_for(WORK, gone).is_some(), "the address is still there");
         watch.back(0, site.nodes[0].host.first_process());
         site.wait_roles(1);
@@ -85,7 +124,9 @@ fn wakes_late(
         let notes = clients.stop();
         watch.stop().must_be_one();
         site.must_hold(1, &notes);
-        site.nodes.iter().for_each(|node: &Node| assert!(node.daemon().is_some(), "{}: its daemon is gone", node.name));
+        site.nodes.iter().for_each(|node: &Node| {
+            assert!(node.daemon().is_some(), "{}: its daemon is gone", node.name)
+        });
         site.finish(&notes);
     });
 }

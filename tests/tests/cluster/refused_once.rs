@@ -10,7 +10,13 @@ use tests::lab::scenario;
 #[test]
 fn what_an_earlier_engine_said_is_over() {
     scenario("c-refused-once", LIMIT, |lab| {
-        let mut site = Site::in_sync(lab, Setup { witness: true, ..Setup::default() });
+        let mut site = Site::in_sync(
+            lab,
+            Setup {
+                witness: true,
+                ..Setup::default()
+            },
+        );
         let (clients, watch) = (site.clients("c-refused-once"), site.watch());
         clients.wait_by("a", 200, WORK);
         watch.excuse(0);
@@ -29,7 +35,14 @@ fn what_an_earlier_engine_said_is_over() {
         clients.wait_by("a", 200, WORK);
         site.nodes[0].kill("engine");
         let codes = || site.nodes[0].codes();
-        assert!(tests::engine::wait_for(WORK, || codes().contains(&"engine_died".into()).then_some(())).is_some(), "{:?}", codes());
+        assert!(
+            tests::engine::wait_for(WORK, || codes()
+                .contains(&"engine_died".into())
+                .then_some(()))
+            .is_some(),
+            "{:?}",
+            codes()
+        );
         clients.wait_by("a", 200, WORK);
         site.boot(1);
         watch.back(1, site.nodes[1].host.first_process());

@@ -44,7 +44,10 @@ fn boot(host: &Host) {
 
 fn client(site: &Site, program: &str, user: &str, words: &[&str]) -> Command {
     let mut command = site.hub.command(program);
-    command.arg(format!("//{}/share", site.virtual_address())).arg(format!("--user={user}%secret")).args(words);
+    command
+        .arg(format!("//{}/share", site.virtual_address()))
+        .arg(format!("--user={user}%secret"))
+        .args(words);
     command
 }
 
@@ -52,27 +55,66 @@ fn client(site: &Site, program: &str, user: &str, words: &[&str]) -> Command {
 fn must_say(mut command: Command, what: &str) {
     let output = command.output().expect("run nsenter");
     let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(said.contains(what), "{command:?} did not say `{what}`:\n{said}");
+    assert!(
+        said.contains(what),
+        "{command:?} did not say `{what}`:\n{said}"
+    );
 }
 
 fn must_be_the_same_server(site: &Site) {
-    must_say(client(site, "smbclient", OWNER, &["-c", "get letter:note -"]), "[share]");
-    must_say(client(site, "smbcacls", OWNER, &["letter"]), &format!("ACL:FILES\\{DENIED}:DENIED"));
-    must_say(client(site, "smbclient", DENIED, &["-c", "get letter -"]), "NT_STATUS_ACCESS_DENIED opening");
+    must_say(
+        client(site, "smbclient", OWNER, &["-c", "get letter:note -"]),
+        "[share]",
+    );
+    must_say(
+        client(site, "smbcacls", OWNER, &["letter"]),
+        &format!("ACL:FILES\\{DENIED}:DENIED"),
+    );
+    must_say(
+        client(site, "smbclient", DENIED, &["-c", "get letter -"]),
+        "NT_STATUS_ACCESS_DENIED opening",
+    );
 }
 
 /// The client reads from a pipe that stays open, so that it is in the middle of its copy however long `moves` takes.
 fn copy_across(site: &mut Site, from: usize, source: &str, moves: impl FnOnce(&mut Site)) {
-    let (name, bytes) = (format!("copy{from}"), fs::read(source).expect("read the source"));
-    let mut copy = client(site, "smbclient", OWNER, &["-c", &format!("put - {name}")]).stdin(Stdio::piped()).spawn().expect("run nsenter");
-    copy.stdin.as_mut().expect("stdin is piped").write_all(&bytes[..BEFORE_CUT]).expect("feed the client");
+    let (name, bytes) = (
+        format!("copy{from}"),
+        fs::read(source).expect("read the source"),
+    );
+    let mut copy = client(site, "smbclient", OWNER, &["-c", &format!("put - {name}")])
+        .stdin(Stdio::piped())
+        .spawn()
+        .expect("run nsenter");
+    copy.stdin
+        .as_mut()
+        .expect("stdin is piped")
+        .write_all(&bytes[..BEFORE_CUT])
+        .expect("feed the client");
     let replica = site.nodes[1 - from].bare().join(&name);
-    wait_for(WORK, || fs::metadata(&replica).ok().filter(|file| file.len() > 0)).expect("the copy begins");
+    wait_for(WORK, || {
+        fs::metadata(&replica).ok().filter(|file| file.len() > 0)
+    })
+    .expect("the copy begins");
     moves(site);
-    assert!(!copy.wait().expect("wait for the client").success(), "the client is told that its copy was cut off");
+    assert!(
+        !copy.wait().expect("wait for the client").success(),
+        "the client is told that its copy was cut off"
+    );
     let there = || fs::read(site.nodes[1 - from].seen().join(&name)).expect("read the copy");
-    assert!(!there().is_empty() && bytes.starts_with(&there()), "what has arrived is no beginning of the source");
-    site.hub.run(["/usr/bin/python3", "-c", TAKE_UP, &site.virtual_address().to_string(), OWNER, source, &name]);
+    assert!(
+        !there().is_empty() && bytes.starts_with(&there()),
+        "what has arrived is no beginning of the source"
+    );
+    site.hub.run([
+        "/usr/bin/python3",
+        "-c",
+        TAKE_UP,
+        &site.virtual_address().to_string(),
+        OWNER,
+        source,
+        &name,
+    ]);
     assert!(there() == bytes, "the copy differs");
     must_be_the_same_server(site);
 }
@@ -80,24 +122,77 @@ fn copy_across(site: &mut Site, from: usize, source: &str, moves: impl FnOnce(&m
 #[test]
 fn a_share_moves_beneath_a_copy() {
     scenario("c-samba", LIMIT, |lab| {
-        let [share, config, source] = ["share", "smb.conf", "source"].map(|name| lab.dir.join(name).display().to_string());
+        let [share, config, source] =
+            ["share", "smb.conf", "source"].map(|name| lab.dir.join(name).display().to_string());
         let mut random = Rng::new(seed("c-samba"));
-        fs::write(&source, (0..4 << 20).map(|_| random.number().to_le_bytes()).collect::<Vec<_>>().as_flattened()).expect("write a file");
-        fs::write(&config, format!("[share]\npath = {share}\nread only = no\nvfs objects = acl_xattr streams_xattr\n"))
-            .expect("write a file");
+        fs::write(
+            &source,
+            (0..4 << 20)
+                .map(|_| random.number().to_le_bytes())
+                .collect::<Vec<_>>()
+                .as_flattened(),
+        )
+        .expect("write a file");
+        fs::write(
+            &config,
+            format!(
+                "[share]\npath = {share}\nread only = no\nvfs objects = acl_xattr streams_xattr\n"
+            ),
+        )
+        .expect("write a file");
         let data = vec![share.clone().into(), "/var/lib/samba".into()];
-        let mut site = Site::for_template(lab, Setup { witness: true, ..Setup::default() }, data, Box::new(boot));
+        let mut site = Site::for_template(
+            lab,
+            Setup {
+                witness: true,
+                ..Setup::default()
+            },
+            data,
+            Box::new(boot),
+        );
         boot(&site.hub);
         site.nodes[0].host.run(["mkdir", "/var/lib/samba/private"]);
         site.nodes[0].host.run(["chown", OWNER, &share]);
         let address = format!("address={}/24", site.virtual_address());
-        site.make("samba", &[format!("directory={share}"), format!("config_file={config}"), address, "strict=yes".to_owned()]);
+        site.make(
+            "samba",
+            &[
+                format!("directory={share}"),
+                format!("config_file={config}"),
+                address,
+                "strict=yes".to_owned(),
+            ],
+        );
         for user in [OWNER, DENIED] {
-            site.nodes[0].host.run(["sh", "-c", &format!("printf 'secret\\nsecret\\n' | smbpasswd -c {config} -s -a {user}")]);
+            site.nodes[0].host.run([
+                "sh",
+                "-c",
+                &format!("printf 'secret\\nsecret\\n' | smbpasswd -c {config} -s -a {user}"),
+            ]);
         }
-        must_say(client(&site, "smbclient", OWNER, &["-c", &format!("put /etc/passwd letter; put {config} letter:note")]), "putting file");
-        must_say(client(&site, "smbclient", DENIED, &["-c", "get letter -"]), "root:");
-        let deny = client(&site, "smbcacls", OWNER, &["letter", "--add", &format!("ACL:{DENIED}:DENIED/0/FULL")]).status();
+        must_say(
+            client(
+                &site,
+                "smbclient",
+                OWNER,
+                &[
+                    "-c",
+                    &format!("put /etc/passwd letter; put {config} letter:note"),
+                ],
+            ),
+            "putting file",
+        );
+        must_say(
+            client(&site, "smbclient", DENIED, &["-c", "get letter -"]),
+            "root:",
+        );
+        let deny = client(
+            &site,
+            "smbcacls",
+            OWNER,
+            &["letter", "--add", &format!("ACL:{DENIED}:DENIED/0/FULL")],
+        )
+        .status();
         assert!(deny.expect("run nsenter").success());
         must_be_the_same_server(&site);
 
@@ -112,7 +207,12 @@ fn a_share_moves_beneath_a_copy() {
             site.nodes[1].order_here("swap");
             site.wait_roles(0);
         });
-        assert!(!site.nodes[1].codes().contains(&"directory_in_use".to_owned()), "`stop` has left some of Samba");
+        assert!(
+            !site.nodes[1]
+                .codes()
+                .contains(&"directory_in_use".to_owned()),
+            "`stop` has left some of Samba"
+        );
         site.stop_everywhere();
         site.must_be_equal_but(&["private/msg.sock"], &Ignore::default());
     });

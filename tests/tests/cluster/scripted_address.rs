@@ -11,12 +11,27 @@ use tests::lab::scenario;
 #[test]
 fn the_script_is_called_where_the_module_leads() {
     scenario("c-scripted", LIMIT, |lab| {
-        let site = Site::in_sync(lab, Setup { scripted: true, max_restarts: 0, ..Setup::default() });
+        let site = Site::in_sync(
+            lab,
+            Setup {
+                scripted: true,
+                max_restarts: 0,
+                ..Setup::default()
+            },
+        );
         let address = format!("{}/24", site.virtual_address());
         let moves = || fs::read_to_string(lab.dir.join("moves")).unwrap_or_default();
         let moved = |node: &str, word: &str| {
             let line = format!("{node} {word} {address}");
-            assert!(wait_for(SOON, || moves().lines().any(|told| told == line).then_some(())).is_some(), "no `{line}` in\n{}", moves());
+            assert!(
+                wait_for(SOON, || moves()
+                    .lines()
+                    .any(|told| told == line)
+                    .then_some(()))
+                .is_some(),
+                "no `{line}` in\n{}",
+                moves()
+            );
         };
         moved("a", "add");
         site.nodes[1].order("swap", json!({}));

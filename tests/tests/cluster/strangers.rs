@@ -18,15 +18,27 @@ const HELD: usize = 150;
 #[test]
 fn a_flood_holds_nothing_up() {
     scenario("c-strangers", LIMIT, |lab| {
-        let mut site = Site::in_sync(lab, Setup { witness: true, ..Setup::default() });
-        let targets = [(1, 7400), (2, 7400), (9, 7409)].map(|(host, port)| SocketAddr::from((site.address(host), port)));
-        let (over, namespace) = (Arc::new(AtomicBool::new(false)), format!("/proc/{}/ns/net", site.hub.first_process()));
+        let mut site = Site::in_sync(
+            lab,
+            Setup {
+                witness: true,
+                ..Setup::default()
+            },
+        );
+        let targets = [(1, 7400), (2, 7400), (9, 7409)]
+            .map(|(host, port)| SocketAddr::from((site.address(host), port)));
+        let (over, namespace) = (
+            Arc::new(AtomicBool::new(false)),
+            format!("/proc/{}/ns/net", site.hub.first_process()),
+        );
         let ends = over.clone();
         let flood = std::thread::spawn(move || {
             enter(&namespace).expect("enter the hub's network");
             let mut held = VecDeque::new();
             while !ends.load(Relaxed) {
-                held.extend(targets.iter().filter_map(|target| TcpStream::connect_timeout(target, Duration::from_millis(20)).ok()));
+                held.extend(targets.iter().filter_map(|target| {
+                    TcpStream::connect_timeout(target, Duration::from_millis(20)).ok()
+                }));
                 while held.len() > HELD * targets.len() {
                     held.pop_front();
                 }
@@ -35,7 +47,9 @@ fn a_flood_holds_nothing_up() {
         let (clients, watch) = (site.clients("c-strangers"), site.watch());
         clients.wait_by("a", 300, WORK);
         let began = Instant::now();
-        host_goes_and_returns(&mut site, &clients, &watch, |_| eprintln!("b has served 300 operations after {:.2?}", began.elapsed()));
+        host_goes_and_returns(&mut site, &clients, &watch, |_| {
+            eprintln!("b has served 300 operations after {:.2?}", began.elapsed())
+        });
         eprintln!("in sync again after {:.2?}", began.elapsed());
         over.store(true, Relaxed);
         flood.join().expect("the flood does not panic");

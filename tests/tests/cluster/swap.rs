@@ -29,10 +29,22 @@ fn swap_under_load_loses_nothing() {
 /// In the middle of an upgrade.
 #[test]
 fn onto_a_node_of_the_last_version_and_back() {
-    swap_under_load("c-swap-older", Setup { older: Some(1), ..Setup::default() });
+    swap_under_load(
+        "c-swap-older",
+        Setup {
+            older: Some(1),
+            ..Setup::default()
+        },
+    );
 }
 
 #[test]
 fn over_io_uring() {
-    swap_under_load("c-swap-ring", Setup { io_uring: true, ..Setup::default() });
+    swap_under_load(
+        "c-swap-ring",
+        Setup {
+            io_uring: true,
+            ..Setup::default()
+        },
+    );
 }

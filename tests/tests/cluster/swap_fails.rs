@@ -20,20 +20,37 @@ fn take_port(first_process: i32) -> TcpListener {
 #[test]
 fn the_application_comes_back() {
     scenario("c-swap-fails", LIMIT, |lab| {
-        let site = Site::in_sync(lab, Setup { max_restarts: 0, ..Setup::default() });
+        let site = Site::in_sync(
+            lab,
+            Setup {
+                max_restarts: 0,
+                ..Setup::default()
+            },
+        );
         let (clients, watch) = (site.clients("c-swap-fails"), site.watch());
         clients.wait_by("a", 300, WORK);
         let [a, b] = &site.nodes;
         let port = take_port(b.host.first_process());
         let (code, told) = a.try_operate(["swap", tests::cluster::MODULE]);
         assert_eq!(code, Some(1), "{told}");
-        assert!(told.contains("failed too often") && told.contains("runs here again"), "{told}");
+        assert!(
+            told.contains("failed too often") && told.contains("runs here again"),
+            "{told}"
+        );
         a.wait_phase("Prim", WORK);
         b.wait_phase("Second", WORK);
         clients.wait_by("a", 300, WORK);
         let codes = b.codes();
         let once = |code: &str| codes.iter().filter(|one| *one == code).count();
-        assert_eq!((once("start_failed"), once("returning"), once("handing_back")), (1, 1, 1), "{codes:?}");
+        assert_eq!(
+            (
+                once("start_failed"),
+                once("returning"),
+                once("handing_back")
+            ),
+            (1, 1, 1),
+            "{codes:?}"
+        );
         // It failed there too often: nobody would give it to that node now.
         assert_eq!(a.shown()["can_fail_over"]["now"], false);
         drop(port);

@@ -31,5 +31,11 @@ fn without_a_quorum() {
 
 #[test]
 fn with_a_witness() {
-    swaps("c-often-witness", Setup { witness: true, ..Setup::default() });
+    swaps(
+        "c-often-witness",
+        Setup {
+            witness: true,
+            ..Setup::default()
+        },
+    );
 }

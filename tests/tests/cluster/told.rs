@@ -15,13 +15,21 @@ fn each_thing_is_told_once() {
         let told = || fs::read_to_string(&book).unwrap_or_default();
         for node in &site.nodes {
             let file = node.host.dir.join("config/cluster.toml");
-            let script = format!("echo $UNDERSTUDY_NODE $UNDERSTUDY_EVENT $UNDERSTUDY_CODE >> {}", book.display());
+            let script = format!(
+                "echo $UNDERSTUDY_NODE $UNDERSTUDY_EVENT $UNDERSTUDY_CODE >> {}",
+                book.display()
+            );
             let notify = format!("\n[notify]\ncommand = [\"/bin/sh\", \"-c\", \"{script}\"]\n");
-            fs::write(&file, fs::read_to_string(&file).expect("read cluster.toml") + &notify).expect("write cluster.toml");
+            fs::write(
+                &file,
+                fs::read_to_string(&file).expect("read cluster.toml") + &notify,
+            )
+            .expect("write cluster.toml");
             node.operate(["reload"]);
         }
         let wait = |last: &str| {
-            wait_for(WORK, || told().ends_with(last).then_some(())).unwrap_or_else(|| panic!("{last:?} did not come: {}", told()));
+            wait_for(WORK, || told().ends_with(last).then_some(()))
+                .unwrap_or_else(|| panic!("{last:?} did not come: {}", told()));
         };
         site.nodes[1].order_here("stop");
         wait("a unprotected peer_stopped\n");

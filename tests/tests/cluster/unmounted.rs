@@ -14,9 +14,20 @@ fn it_is_put_back_and_told() {
         let (clients, watch) = (site.clients("c-unmounted"), site.watch());
         clients.wait_by("a", 100, WORK);
         for node in &site.nodes {
-            node.host.run(["umount", "-l", node.data[0].to_str().expect("a plain path")]);
-            let told = || node.codes().iter().any(|code| code == "mount_put_back").then_some(());
-            assert!(wait_for(SOON, told).is_some(), "{}: {:?}", node.name, node.codes());
+            node.host
+                .run(["umount", "-l", node.data[0].to_str().expect("a plain path")]);
+            let told = || {
+                node.codes()
+                    .iter()
+                    .any(|code| code == "mount_put_back")
+                    .then_some(())
+            };
+            assert!(
+                wait_for(SOON, told).is_some(),
+                "{}: {:?}",
+                node.name,
+                node.codes()
+            );
         }
         clients.wait_by("a", 200, WORK);
         site.nodes[0].order("swap", json!({}));

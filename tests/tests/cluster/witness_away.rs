@@ -7,11 +7,19 @@ use tests::lab::scenario;
 
 fn then_the_secondary_gone(name: &'static str, etcd: bool) {
     scenario(name, LIMIT, move |lab| {
-        let mut site = Site::in_sync(lab, Setup { witness: true, etcd, ..Setup::default() });
+        let mut site = Site::in_sync(
+            lab,
+            Setup {
+                witness: true,
+                etcd,
+                ..Setup::default()
+            },
+        );
         let clients = site.clients(name);
         clients.wait_by("a", 200, WORK);
         site.kill_witness();
-        let away = |shown: &serde_json::Value| shown["can_fail_over"]["reason_code"] == "quorum_away";
+        let away =
+            |shown: &serde_json::Value| shown["can_fail_over"]["reason_code"] == "quorum_away";
         site.nodes[0].wait("knowing that the witness is away", WORK, away);
         clients.wait_by("a", 100, WORK);
         site.power_off(1);

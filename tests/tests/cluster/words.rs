@@ -15,11 +15,19 @@ fn verdict(site: &Site, which: usize) -> Value {
 /// Waits until the node says so; prints its screen, and gives the code of `--check` with what it prints.
 fn reads(site: &Site, which: usize, code: &str) -> (Option<i32>, String) {
     let node = &site.nodes[which];
-    node.wait(&format!("judged as {code}"), WORK, |shown| shown["verdict"]["code"] == code);
+    node.wait(&format!("judged as {code}"), WORK, |shown| {
+        shown["verdict"]["code"] == code
+    });
     let screen = node.try_operate(["status"]).1;
     let check = node.try_operate(["status", "--check"]);
-    eprintln!("---- {code}, on {}\n{screen}$ understudy status --check\n{}", node.name, check.1);
-    assert!(screen.contains(verdict(site, which)["what"].as_str().expect("words")), "{screen}");
+    eprintln!(
+        "---- {code}, on {}\n{screen}$ understudy status --check\n{}",
+        node.name, check.1
+    );
+    assert!(
+        screen.contains(verdict(site, which)["what"].as_str().expect("words")),
+        "{screen}"
+    );
     check
 }
 
@@ -27,7 +35,14 @@ fn reads(site: &Site, which: usize, code: &str) -> (Option<i32>, String) {
 #[test]
 fn a_module_that_gave_up() {
     scenario("c-words-gave-up", LIMIT, |lab| {
-        let site = Site::in_sync(lab, Setup { witness: true, max_restarts: 0, ..Setup::default() });
+        let site = Site::in_sync(
+            lab,
+            Setup {
+                witness: true,
+                max_restarts: 0,
+                ..Setup::default()
+            },
+        );
         site.nodes[0].kill("application");
         site.nodes[1].wait_phase("Prim", WORK);
         let failed = reads(&site, 0, "failed_there");
@@ -39,7 +54,10 @@ fn a_module_that_gave_up() {
         for which in [1, 0] {
             let (code, told) = reads(&site, which, "gave_up");
             assert_eq!(code, Some(2), "{told}");
-            assert!(told.contains("SIGKILL") && told.contains(&format!("understudy reset {MODULE}")), "{told}");
+            assert!(
+                told.contains("SIGKILL") && told.contains(&format!("understudy reset {MODULE}")),
+                "{told}"
+            );
         }
         site.nodes[0].operate(["reset", MODULE]);
         site.nodes[0].operate(["start", MODULE, "--node", "b"]);
@@ -53,12 +71,23 @@ fn a_module_that_gave_up() {
 #[test]
 fn the_other_server_is_dead() {
     scenario("c-words-dead", LIMIT, |lab| {
-        let mut site = Site::in_sync(lab, Setup { witness: true, ..Setup::default() });
+        let mut site = Site::in_sync(
+            lab,
+            Setup {
+                witness: true,
+                ..Setup::default()
+            },
+        );
         reads(&site, 0, "in_sync");
         site.power_off(0);
         reads(&site, 1, "peer_silent");
         let told = verdict(&site, 1);
-        assert!(told["what"].as_str().is_some_and(|what| what.contains("a went silent at") && what.contains("away for")), "{told}");
+        assert!(
+            told["what"]
+                .as_str()
+                .is_some_and(|what| what.contains("a went silent at") && what.contains("away for")),
+            "{told}"
+        );
         assert_eq!(told["lost"], "Nothing that was acknowledged is lost.");
         site.power_on(0);
         site.wait_roles(1);
@@ -78,11 +107,26 @@ fn the_other_server_is_dead() {
 
 /// An ordinary user was told that no daemon runs.
 fn must_name_permission(site: &Site) {
-    let (program, run) = (understudy().display().to_string(), site.nodes[0].host.dir.join("run").display().to_string());
-    let nobody = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", &program, "status", "--run", &run];
+    let (program, run) = (
+        understudy().display().to_string(),
+        site.nodes[0].host.dir.join("run").display().to_string(),
+    );
+    let nobody = [
+        "setpriv",
+        "--reuid=65534",
+        "--regid=65534",
+        "--clear-groups",
+        &program,
+        "status",
+        "--run",
+        &run,
+    ];
     let output = site.nodes[0].host.try_run(nobody);
     let told = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(told.contains("this user may not ask it") && !told.contains("systemctl start"), "{told}");
+    assert!(
+        told.contains("this user may not ask it") && !told.contains("systemctl start"),
+        "{told}"
+    );
 }
 
 /// It looked normal from the one node, and "serves nowhere" from the other.
@@ -94,7 +138,10 @@ fn a_daemon_is_gone() {
         site.nodes[0].kill_daemon();
         let (code, told) = site.nodes[0].try_operate(["status"]);
         eprintln!("---- without a daemon\n{told}");
-        assert!(code != Some(0) && told.contains("nobody looks after it"), "{code:?} {told}");
+        assert!(
+            code != Some(0) && told.contains("nobody looks after it"),
+            "{code:?} {told}"
+        );
         assert_eq!(site.nodes[0].try_operate(["status", "--check"]).0, Some(1));
         assert_eq!(reads(&site, 1, "daemon_gone").0, Some(1));
         site.nodes[0].start_daemon();
@@ -111,14 +158,22 @@ fn a_directory_is_missing() {
         let mut site = Site::prepare(lab, Setup::default());
         let place = site.nodes[0].data[0].display().to_string();
         for node in &site.nodes {
-            let file = node.host.dir.join("config/modules").join(MODULE).join("module.toml");
+            let file = node
+                .host
+                .dir
+                .join("config/modules")
+                .join(MODULE)
+                .join("module.toml");
             let text = fs::read_to_string(&file).expect("read the module's file");
-            fs::write(&file, text.replace(&place, &format!("{place}/inner"))).expect("write the module's file");
+            fs::write(&file, text.replace(&place, &format!("{place}/inner")))
+                .expect("write the module's file");
         }
         let inner = |which: usize| site.nodes[which].bare().join("inner");
         let (here, there) = (inner(0), inner(1));
         fs::create_dir(here).expect("make the directory on one node");
-        site.nodes.iter_mut().for_each(tests::cluster::Node::start_daemon);
+        site.nodes
+            .iter_mut()
+            .for_each(tests::cluster::Node::start_daemon);
         site.nodes[0].operate(["start", MODULE, "--node", "a", "--no-wait"]);
         site.nodes[0].operate(["promote", MODULE, "--accept", "first"]);
         let (code, told) = site.nodes[0].try_operate(["start", MODULE, "--node", "b"]);
@@ -137,9 +192,15 @@ fn another_configuration() {
     scenario("c-words-configuration", LIMIT, |lab| {
         let site = Site::in_sync(lab, Setup::default());
         for node in &site.nodes {
-            let file = node.host.dir.join("config/modules").join(MODULE).join("module.toml");
+            let file = node
+                .host
+                .dir
+                .join("config/modules")
+                .join(MODULE)
+                .join("module.toml");
             let text = fs::read_to_string(&file).expect("read the module's file");
-            fs::write(&file, text.replace("max_restarts = 3", "max_restarts = 4")).expect("write the module's file");
+            fs::write(&file, text.replace("max_restarts = 3", "max_restarts = 4"))
+                .expect("write the module's file");
         }
         let take_in = |which: usize| {
             let node = &site.nodes[which];
@@ -156,7 +217,10 @@ fn another_configuration() {
         reads(&site, 0, "other_configuration");
         let (code, told) = site.nodes[1].try_operate(["swap", MODULE]);
         eprintln!("$ understudy swap {MODULE}\n{told}");
-        assert!(code == Some(3) && told.contains("another configuration"), "{code:?} {told}");
+        assert!(
+            code == Some(3) && told.contains("another configuration"),
+            "{code:?} {told}"
+        );
         take_in(0);
         site.wait_roles(1);
         reads(&site, 1, "in_sync");
@@ -169,7 +233,15 @@ fn only_a_script_has_changed() {
     scenario("c-words-script", LIMIT, |lab| {
         let mut site = Site::in_sync(lab, Setup::default());
         for node in &site.nodes {
-            fs::write(node.host.dir.join("config/modules").join(MODULE).join("well"), "#!/bin/sh\n").expect("write a script");
+            fs::write(
+                node.host
+                    .dir
+                    .join("config/modules")
+                    .join(MODULE)
+                    .join("well"),
+                "#!/bin/sh\n",
+            )
+            .expect("write a script");
             assert!(node.operate(["reload"]).contains("files changed"));
         }
         site.nodes[0].end_daemon();

@@ -28,18 +28,38 @@ fn story(name: &str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
              printf \"CREATE DATABASE '{DATABASE}'; CREATE TABLE t (n INT); COMMIT; INSERT INTO t VALUES (7); COMMIT;\\n\" | isql-fb -q -user sysdba; \
              printf 'ISC_USER=sysdba\\nISC_PASSWORD=secret\\n' > /etc/firebird/3.0/SYSDBA.password"
         );
-        host.run(["install", "-d", "-o", "firebird", "-g", "firebird", "-m", "770", "/tmp/firebird"]);
+        host.run([
+            "install",
+            "-d",
+            "-o",
+            "firebird",
+            "-g",
+            "firebird",
+            "-m",
+            "770",
+            "/tmp/firebird",
+        ]);
         host.run(["sh", "-c", &make]);
-        host.run(["chown", "-R", "firebird:firebird", "/var/lib/firebird/3.0", "/tmp/firebird"]);
+        host.run([
+            "chown",
+            "-R",
+            "firebird:firebird",
+            "/var/lib/firebird/3.0",
+            "/tmp/firebird",
+        ]);
         rig.set("FB_DATABASES", DATABASE);
-        rig.replicated(&[Path::new("/var/lib/firebird/3.0/data"), Path::new("/var/lib/firebird/3.0/system")]);
+        rig.replicated(&[
+            Path::new("/var/lib/firebird/3.0/data"),
+            Path::new("/var/lib/firebird/3.0/system"),
+        ]);
         body(rig);
     });
 }
 
 fn sql(rig: &Rig<'_>, statement: &str) -> String {
-    let words =
-        format!("printf 'SET HEADING OFF;\\n{statement};\\n' | isql-fb -q -bail -user sysdba -password secret localhost:{DATABASE}");
+    let words = format!(
+        "printf 'SET HEADING OFF;\\n{statement};\\n' | isql-fb -q -bail -user sysdba -password secret localhost:{DATABASE}"
+    );
     rig.host.run(["sh", "-c", &words]).trim().to_owned()
 }
 
@@ -47,7 +67,10 @@ fn sql(rig: &Rig<'_>, statement: &str) -> String {
 fn starts_is_checked_is_forced_recovers_and_stops() {
     story("module-firebird", |rig| {
         rig.call("check-sql").must_fail().saying("does not run");
-        rig.call("start").must().saying("Firebird is ready").silent_about("WARNING");
+        rig.call("start")
+            .must()
+            .saying("Firebird is ready")
+            .silent_about("WARNING");
         rig.call("check-sql").must();
         rig.call("start").must().saying("running already");
         assert_eq!(sql(&rig, "SELECT n FROM t"), "7");
@@ -81,7 +104,10 @@ fn a_stop_that_is_not_obeyed_ends_with_a_kill() {
         rig.set("STOP_SECONDS", "1");
         rig.call("start").must();
         rig.signal("STOP", &rig.processes("firebird"));
-        rig.call("stop").must().saying("has not ended 1 s after SIGTERM").saying("Firebird has stopped");
+        rig.call("stop")
+            .must()
+            .saying("has not ended 1 s after SIGTERM")
+            .saying("Firebird has stopped");
         rig.must_not_run("firebird");
         rig.call("start").must();
         assert_eq!(sql(&rig, "SELECT n FROM t"), "7");
@@ -92,11 +118,18 @@ fn a_stop_that_is_not_obeyed_ends_with_a_kill() {
 #[test]
 fn dangerous_settings_and_other_places_are_reported() {
     story("module-firebird-dangerous", |mut rig| {
-        rig.host.run(["gfix", "-write", "async", "-user", "sysdba", DATABASE]);
+        rig.host
+            .run(["gfix", "-write", "async", "-user", "sysdba", DATABASE]);
         let aliases = "/etc/firebird/3.0/databases.conf";
-        rig.host.run(["sh", "-c", &format!("echo 'other = /srv/other/other.fdb' >> {aliases}")]);
+        rig.host.run([
+            "sh",
+            "-c",
+            &format!("echo 'other = /srv/other/other.fdb' >> {aliases}"),
+        ]);
         let said = rig.call("start").must();
-        said.saying("DANGEROUS SETTING forced writes").saying("gfix -write sync").saying("is in /srv/other, which is not replicated");
+        said.saying("DANGEROUS SETTING forced writes")
+            .saying("gfix -write sync")
+            .saying("is in /srv/other, which is not replicated");
         rig.call("stop").must();
         rig.set("STRICT", "yes");
         rig.call("start").must_fail();
@@ -113,7 +146,10 @@ fn nobody_else_is_in_its_way() {
         rig.set("FB_LOG", word(&log));
         rig.set("PROGRESS", "0");
         let mut siege = Siege::lay(rig.host, "firebird", "firebird");
-        let run = format!("echo 'touch {}/made' >> /etc/firebird/3.0/SYSDBA.password", siege.folder.display());
+        let run = format!(
+            "echo 'touch {}/made' >> /etc/firebird/3.0/SYSDBA.password",
+            siege.folder.display()
+        );
         rig.host.run(["sh", "-c", &run]);
         rig.host.run(["rm", "-rf", "/tmp/firebird"]);
         siege.plant_as_stranger("ln -s \"$ROOTS\" /tmp/firebird");

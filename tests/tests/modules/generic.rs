@@ -70,7 +70,10 @@ fn a_command_lives_and_dies() {
             rig.call("stop").must().saying("does not run");
             // One that does not listen, and has children faster than one look can count them: once a child that was born
             // behind the look outlived the forced stop.
-            rig.set("APP_COMMAND", "sh -c 'trap \"\" TERM; while :; do sleep 60 & sleep 0.01; done'");
+            rig.set(
+                "APP_COMMAND",
+                "sh -c 'trap \"\" TERM; while :; do sleep 60 & sleep 0.01; done'",
+            );
             rig.call("start").must();
             rig.force().must();
             rig.must_not_run("sleep");
@@ -86,7 +89,9 @@ fn a_command_that_ends_at_once_is_no_start() {
         if !rig.call("start").good {
             return;
         }
-        let gone = wait_for(crate::PATIENCE, || (!rig.call("check-running").good).then_some(()));
+        let gone = wait_for(crate::PATIENCE, || {
+            (!rig.call("check-running").good).then_some(())
+        });
         assert!(gone.is_some(), "the check does not see that it ended");
     });
 }
@@ -94,10 +99,15 @@ fn a_command_that_ends_at_once_is_no_start() {
 #[test]
 fn nothing_to_start_is_an_error() {
     story("module-mirror-nothing", "mirror", |mut rig| {
-        rig.call("start").must_fail().saying("APP_UNIT").saying("APP_COMMAND");
+        rig.call("start")
+            .must_fail()
+            .saying("APP_UNIT")
+            .saying("APP_COMMAND");
         rig.set("APP_COMMAND", "sleep 600");
         rig.set("APP_USER", "nobody-of-this-name");
-        rig.call("start").must_fail().saying("there is no user 'nobody-of-this-name'");
+        rig.call("start")
+            .must_fail()
+            .saying("there is no user 'nobody-of-this-name'");
     });
 }
 
@@ -105,15 +115,25 @@ fn nothing_to_start_is_an_error() {
 fn a_unit_is_disabled_started_stopped_and_killed() {
     story("module-mirror-unit", "mirror", |mut rig| {
         rig.set("APP_UNIT", "thing.service");
-        rig.call("start").must_fail().saying("systemd does not run here");
+        rig.call("start")
+            .must_fail()
+            .saying("systemd does not run here");
         boot_systemd(&rig, &[("thing.service", "exec sleep 600\n")]);
         rig.set("APP_UNIT", "other.service");
-        rig.call("start").must_fail().saying("systemd knows no unit 'other.service'");
+        rig.call("start")
+            .must_fail()
+            .saying("systemd knows no unit 'other.service'");
         rig.set("APP_UNIT", "thing.service");
-        rig.call("start").must().saying("disabled thing.service").saying("to undo: systemctl enable thing.service");
+        rig.call("start")
+            .must()
+            .saying("disabled thing.service")
+            .saying("to undo: systemctl enable thing.service");
         rig.must_run("sleep");
         rig.call("check-running").must();
-        rig.call("start").must().saying("running already").silent_about("disabled");
+        rig.call("start")
+            .must()
+            .saying("running already")
+            .silent_about("disabled");
         rig.call("stop").must();
         rig.must_not_run("sleep");
         rig.call("start").must();
@@ -121,8 +141,14 @@ fn a_unit_is_disabled_started_stopped_and_killed() {
         rig.force().must();
         rig.must_not_run("sleep");
         let calls = rig.calls();
-        assert!(calls.contains("systemctl kill --signal=KILL thing.service"), "{calls}");
-        assert!(calls.contains("systemctl stop --no-block thing.service"), "systemd would start it again: {calls}");
+        assert!(
+            calls.contains("systemctl kill --signal=KILL thing.service"),
+            "{calls}"
+        );
+        assert!(
+            calls.contains("systemctl stop --no-block thing.service"),
+            "systemd would start it again: {calls}"
+        );
     });
 }
 
@@ -130,14 +156,27 @@ fn a_unit_is_disabled_started_stopped_and_killed() {
 #[test]
 fn a_unit_has_started_when_it_listens_and_goes_with_its_socket() {
     story("module-mirror-port", "mirror", |mut rig| {
-        let slow =
-            "sleep 1; exec perl -MIO::Socket::INET -e 'my $s = IO::Socket::INET->new(Listen => 1, LocalPort => 8080) or die; sleep 600'\n";
-        boot_systemd(&rig, &[("thing.service", slow), ("thing.socket", "exec sleep 601\n")]);
-        for (name, value) in [("APP_UNIT", "thing.service"), ("APP_TRIGGERS", "thing.socket"), ("APP_PORT", "8080")] {
+        let slow = "sleep 1; exec perl -MIO::Socket::INET -e 'my $s = IO::Socket::INET->new(Listen => 1, LocalPort => 8080) or die; sleep 600'\n";
+        boot_systemd(
+            &rig,
+            &[
+                ("thing.service", slow),
+                ("thing.socket", "exec sleep 601\n"),
+            ],
+        );
+        for (name, value) in [
+            ("APP_UNIT", "thing.service"),
+            ("APP_TRIGGERS", "thing.socket"),
+            ("APP_PORT", "8080"),
+        ] {
             rig.set(name, value);
         }
-        rig.call("start").must().saying("disabled thing.service").saying("disabled thing.socket");
-        rig.host.run(["grep", "-q", ":1F90 00000000:0000 0A", "/proc/net/tcp"]);
+        rig.call("start")
+            .must()
+            .saying("disabled thing.service")
+            .saying("disabled thing.socket");
+        rig.host
+            .run(["grep", "-q", ":1F90 00000000:0000 0A", "/proc/net/tcp"]);
         rig.must_run("sleep");
         rig.call("stop").must();
         rig.must_not_run("perl");
@@ -149,13 +188,33 @@ fn a_unit_has_started_when_it_listens_and_goes_with_its_socket() {
 fn every_script_is_understood_by_sh() {
     let modules = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../modules");
     let mut read = 0;
-    for folder in fs::read_dir(modules).unwrap().flatten().filter(|entry| entry.path().is_dir()) {
-        for file in fs::read_dir(folder.path()).unwrap().flatten().map(|entry| entry.path()) {
-            if matches!(file.extension().and_then(|e| e.to_str()), Some("toml" | "md")) {
+    for folder in fs::read_dir(modules)
+        .unwrap()
+        .flatten()
+        .filter(|entry| entry.path().is_dir())
+    {
+        for file in fs::read_dir(folder.path())
+            .unwrap()
+            .flatten()
+            .map(|entry| entry.path())
+        {
+            if matches!(
+                file.extension().and_then(|e| e.to_str()),
+                Some("toml" | "md")
+            ) {
                 continue;
             }
-            let output = std::process::Command::new("sh").arg("-n").arg(&file).output().unwrap();
-            assert!(output.status.success(), "{}: {}", file.display(), String::from_utf8_lossy(&output.stderr));
+            let output = std::process::Command::new("sh")
+                .arg("-n")
+                .arg(&file)
+                .output()
+                .unwrap();
+            assert!(
+                output.status.success(),
+                "{}: {}",
+                file.display(),
+                String::from_utf8_lossy(&output.stderr)
+            );
             read += 1;
         }
     }
@@ -174,7 +233,10 @@ fn links_and_names_of_others_do_no_harm() {
             rig.set("APP_CLEAR", &format!("{0}/cache/* {0}/old", data.display()));
             let mut siege = Siege::lay(rig.host, "nobody", "sleep");
             siege.plant_notes();
-            siege.plant(&format!("cd {}; ln -s \"$ROOTS\" cache; mkdir old; ln -s \"$ROOTS\" old/x", data.display()));
+            siege.plant(&format!(
+                "cd {}; ln -s \"$ROOTS\" cache; mkdir old; ln -s \"$ROOTS\" old/x",
+                data.display()
+            ));
             siege.must_have_failed(&rig.call("start").must().saying("a link leads to").text);
             assert!(!data.join("old").exists());
             rig.call("check-running").must();

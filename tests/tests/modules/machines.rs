@@ -12,7 +12,8 @@ use tests::lab::scenario;
 /// button (bit 8 of the ACPI event register at 0x600) and switches the machine off (0x2000 into the register at 0x604).
 const GUEST: &[u8] = &[
     0x31, 0xc0, 0x8e, 0xd8, 0x8e, 0xc0, // ax = ds = es = 0
-    0xb8, 0x01, 0x02, 0xbb, 0x00, 0x7e, 0xb9, 0x02, 0x00, 0xb6, 0x00, 0xcd, 0x13, // read sector 2 to 0x7e00
+    0xb8, 0x01, 0x02, 0xbb, 0x00, 0x7e, 0xb9, 0x02, 0x00, 0xb6, 0x00, 0xcd,
+    0x13, // read sector 2 to 0x7e00
     0xfe, 0x06, 0x00, 0x7e, // add one
     0xb8, 0x01, 0x03, 0xbb, 0x00, 0x7e, 0xb9, 0x02, 0x00, 0xb6, 0x00, 0xcd, 0x13, // write it
     0xba, 0x02, 0x06, 0xb8, 0x00, 0x01, 0xef, // let the power button set its bit
@@ -35,12 +36,21 @@ fn boots(disk: &Path) -> u8 {
 
 fn wait_boots(disk: &Path, number: u8) {
     let seen = wait_for(crate::PATIENCE, || (boots(disk) == number).then_some(()));
-    assert!(seen.is_some(), "the guest has booted {} times, not {number}", boots(disk));
+    assert!(
+        seen.is_some(),
+        "the guest has booted {} times, not {number}",
+        boots(disk)
+    );
 }
 
 fn arguments(disk: &Path, more: &str) -> String {
-    let drive = format!("file={},format=raw,if=ide,cache=writeback{more}", disk.display());
-    format!("# one argument a line\n-machine\npc,accel=tcg\n-m\n16\n-display\nnone\n-nodefaults\n\n-drive\n{drive}\n")
+    let drive = format!(
+        "file={},format=raw,if=ide,cache=writeback{more}",
+        disk.display()
+    );
+    format!(
+        "# one argument a line\n-machine\npc,accel=tcg\n-m\n16\n-display\nnone\n-nodefaults\n\n-drive\n{drive}\n"
+    )
 }
 
 #[test]
@@ -57,8 +67,13 @@ fn a_guest_lives_and_dies() {
         rig.set("KVM_ARGUMENTS", word(&file));
         rig.set("CHECK_SECONDS", "20");
         rig.replicated(&[&images]);
-        rig.call("check-guest").must_fail().saying("guest tiny is off");
-        rig.call("start").must().saying("is ready").silent_about("WARNING");
+        rig.call("check-guest")
+            .must_fail()
+            .saying("guest tiny is off");
+        rig.call("start")
+            .must()
+            .saying("is ready")
+            .silent_about("WARNING");
         wait_boots(&image, 1);
         rig.call("check-guest").must();
         rig.call("start").must().saying("running already");
@@ -73,9 +88,16 @@ fn a_guest_lives_and_dies() {
         rig.force().must();
         rig.must_not_run("qemu-system-x86");
         rig.set("CHECK_SECONDS", "20");
-        fs::write(&file, arguments(&image, "").replace("cache=writeback", "cache=unsafe")).unwrap();
+        fs::write(
+            &file,
+            arguments(&image, "").replace("cache=writeback", "cache=unsafe"),
+        )
+        .unwrap();
         rig.replicated(&[]);
-        rig.call("start").must().saying("DANGEROUS SETTING").saying("which is not replicated");
+        rig.call("start")
+            .must()
+            .saying("DANGEROUS SETTING")
+            .saying("which is not replicated");
         wait_boots(&image, 3);
         rig.force().must();
         rig.set("STRICT", "yes");
@@ -101,7 +123,12 @@ fn what_others_may_write_does_not_decide_what_runs() {
         for way in ["KVM_ARGUMENTS", "KVM_XML"] {
             rig.set(way, word(&file));
             siege.plant_notes();
-            siege.must_have_failed(&rig.call("start").must_fail().saying("decides what root runs").text);
+            siege.must_have_failed(
+                &rig.call("start")
+                    .must_fail()
+                    .saying("decides what root runs")
+                    .text,
+            );
         }
     });
 }

@@ -29,13 +29,26 @@ impl<'a> Database<'a> {
             "--skip-test-db",
             "--auth-root-authentication-method=normal",
         ];
-        host.run(install.map(str::to_owned).into_iter().chain([format!("--datadir={}", data.display())]));
-        let mut database = Database { rig: Rig::new(host, template), data };
+        host.run(
+            install
+                .map(str::to_owned)
+                .into_iter()
+                .chain([format!("--datadir={}", data.display())]),
+        );
+        let mut database = Database {
+            rig: Rig::new(host, template),
+            data,
+        };
         database.rig.set("MYSQL_DATA", word(&database.data));
         database.rig.set("MYSQL_SOCKET", "/run/mysqld/mysqld.sock");
-        database.rig.set("MYSQL_CONFIG", word(&host.dir.join("my.cnf")));
+        database
+            .rig
+            .set("MYSQL_CONFIG", word(&host.dir.join("my.cnf")));
         database.rig.replicated(&[&database.data.clone()]);
-        database.configure(&format!("skip-networking\ninnodb_buffer_pool_size = 32M\ntmpdir = {}\n", temporary.display()));
+        database.configure(&format!(
+            "skip-networking\ninnodb_buffer_pool_size = 32M\ntmpdir = {}\n",
+            temporary.display()
+        ));
         database
     }
 
@@ -46,7 +59,15 @@ impl<'a> Database<'a> {
     }
 
     fn sql(&self, statement: &str) -> String {
-        let words = ["mariadb", "--no-defaults", "--user=root", "-BN", "--socket=/run/mysqld/mysqld.sock", "-e", statement];
+        let words = [
+            "mariadb",
+            "--no-defaults",
+            "--user=root",
+            "-BN",
+            "--socket=/run/mysqld/mysqld.sock",
+            "-e",
+            statement,
+        ];
         self.rig.host.run(words).trim().to_owned()
     }
 }
@@ -61,11 +82,16 @@ fn story(name: &str, template: &'static str, body: impl FnOnce(Database<'_>) + S
 fn whole_life(database: &Database<'_>, process: &str) {
     let rig = &database.rig;
     rig.call("check-sql").must_fail();
-    rig.call("start").must().saying("is ready").silent_about("WARNING");
+    rig.call("start")
+        .must()
+        .saying("is ready")
+        .silent_about("WARNING");
     rig.must_run(process);
     rig.call("check-sql").must();
     rig.call("start").must().saying("running already");
-    database.sql("CREATE DATABASE w; CREATE TABLE w.t (n INT) ENGINE=InnoDB; INSERT INTO w.t VALUES (7)");
+    database.sql(
+        "CREATE DATABASE w; CREATE TABLE w.t (n INT) ENGINE=InnoDB; INSERT INTO w.t VALUES (7)",
+    );
     rig.force().must().saying("has stopped");
     rig.must_not_run(process);
     fs::write(database.data.join("old.pid"), "1\n").unwrap();
@@ -79,13 +105,17 @@ fn whole_life(database: &Database<'_>, process: &str) {
 
 #[test]
 fn starts_is_checked_is_forced_recovers_and_stops() {
-    story("module-mariadb", "mariadb", |database| whole_life(&database, "mariadbd"));
+    story("module-mariadb", "mariadb", |database| {
+        whole_life(&database, "mariadbd")
+    });
 }
 
 #[test]
 fn mysql_with_a_stand_in() {
     // Debian's MariaDB answers to MySQL's names as well.
-    story("module-mysql", "mysql", |database| whole_life(&database, "mysqld"));
+    story("module-mysql", "mysql", |database| {
+        whole_life(&database, "mysqld")
+    });
 }
 
 #[test]
@@ -93,8 +123,14 @@ fn a_server_that_hangs_fails_its_check_and_can_be_forced() {
     story("module-mariadb-hangs", "mariadb", |mut database| {
         database.rig.set("CHECK_SECONDS", "1");
         database.rig.call("start").must();
-        database.rig.signal("STOP", &database.rig.processes("mariadbd"));
-        database.rig.call("check-sql").must_fail().saying("did not answer 'SELECT 1' within 1 s");
+        database
+            .rig
+            .signal("STOP", &database.rig.processes("mariadbd"));
+        database
+            .rig
+            .call("check-sql")
+            .must_fail()
+            .saying("did not answer 'SELECT 1' within 1 s");
         database.rig.force().must();
         database.rig.must_not_run("mariadbd");
         database.rig.call("start").must();
@@ -106,7 +142,10 @@ fn a_server_that_hangs_fails_its_check_and_can_be_forced() {
 fn it_can_be_forced_when_its_data_is_cut_off() {
     story("module-mariadb-cut-off", "mariadb", |database| {
         database.rig.call("start").must();
-        database.rig.host.run(["mount", "-t", "tmpfs", "tmpfs", word(&database.data)]);
+        database
+            .rig
+            .host
+            .run(["mount", "-t", "tmpfs", "tmpfs", word(&database.data)]);
         database.rig.force().must();
         database.rig.must_not_run("mariadbd");
     });
@@ -116,17 +155,28 @@ fn it_can_be_forced_when_its_data_is_cut_off() {
 fn dangerous_settings_are_reported_or_refused() {
     story("module-mariadb-dangerous", "mariadb", |mut database| {
         let logs = directory(database.rig.host, "logs", "mysql");
-        database.configure("innodb_flush_log_at_trx_commit = 2\ninnodb_doublewrite = OFF\nsync_binlog = 0\n");
+        database.configure(
+            "innodb_flush_log_at_trx_commit = 2\ninnodb_doublewrite = OFF\nsync_binlog = 0\n",
+        );
         database.configure(&format!("log_bin = {}/bin\n", logs.display()));
         let said = database.rig.call("start").must();
-        let said = said.saying("DANGEROUS SETTING innodb_flush_log_at_trx_commit = 2").saying("DANGEROUS SETTING innodb_doublewrite = OFF");
+        let said = said
+            .saying("DANGEROUS SETTING innodb_flush_log_at_trx_commit = 2")
+            .saying("DANGEROUS SETTING innodb_doublewrite = OFF");
         let said = said.saying("DANGEROUS SETTING sync_binlog = 0");
-        said.saying(&format!("the binary log is in {}, which is not replicated", logs.display()));
+        said.saying(&format!(
+            "the binary log is in {}, which is not replicated",
+            logs.display()
+        ));
         database.sql("CREATE DATABASE w; CREATE TABLE w.fragile (n INT) ENGINE=MyISAM");
         database.rig.call("start").must().saying("w.fragile");
         database.rig.call("stop").must();
         database.rig.set("STRICT", "yes");
-        database.rig.call("start").must_fail().saying("4 problem(s)");
+        database
+            .rig
+            .call("start")
+            .must_fail()
+            .saying("4 problem(s)");
         database.rig.must_not_run("mariadbd");
     });
 }
@@ -136,13 +186,25 @@ fn tables_elsewhere_are_named() {
     story("module-mariadb-elsewhere", "mariadb", |mut database| {
         let elsewhere = directory(database.rig.host, "elsewhere", "mysql");
         database.rig.call("start").must();
-        database.sql(&format!("CREATE DATABASE w; CREATE TABLE w.t (n INT) ENGINE=InnoDB DATA DIRECTORY='{}'", elsewhere.display()));
+        database.sql(&format!(
+            "CREATE DATABASE w; CREATE TABLE w.t (n INT) ENGINE=InnoDB DATA DIRECTORY='{}'",
+            elsewhere.display()
+        ));
         database.rig.call("stop").must();
-        database.rig.call("start").must().saying("which is not replicated").saying(word(&elsewhere));
+        database
+            .rig
+            .call("start")
+            .must()
+            .saying("which is not replicated")
+            .saying(word(&elsewhere));
         database.rig.call("stop").must();
         let data = database.data.clone();
         database.rig.replicated(&[&data, &elsewhere]);
-        database.rig.call("start").must().silent_about("not replicated");
+        database
+            .rig
+            .call("start")
+            .must()
+            .silent_about("not replicated");
     });
 }
 
@@ -151,7 +213,12 @@ fn a_refused_login_is_told_from_a_dead_server() {
     story("module-mariadb-login", "mariadb", |mut database| {
         database.rig.call("start").must();
         database.sql("ALTER USER root@localhost IDENTIFIED BY 'secret'");
-        database.rig.call("check-sql").must_fail().saying("refuses the login").saying("MYSQL_LOGIN");
+        database
+            .rig
+            .call("check-sql")
+            .must_fail()
+            .saying("refuses the login")
+            .saying("MYSQL_LOGIN");
         let login = database.rig.host.dir.join("login");
         fs::write(&login, "[client]\nuser = root\npassword = secret\n").unwrap();
         database.rig.set("MYSQL_LOGIN", word(&login));
@@ -164,21 +231,27 @@ fn a_refused_login_is_told_from_a_dead_server() {
 #[test]
 fn its_user_does_not_become_root() {
     for (template, process) in [("mariadb", "mariadbd"), ("mysql", "mysqld")] {
-        story(&format!("module-{template}-siege"), template, move |database| {
-            let (rig, data) = (&database.rig, database.data.display());
-            let mut siege = Siege::lay(rig.host, "mysql", process);
-            rig.call("start").must();
-            siege.must_have_failed(&rig.call("stop").must().text);
-            siege.plant_notes();
-            siege.must_have_failed(&rig.call("start").must().text);
-            siege.must_have_failed(&rig.call("stop").must().text);
-            // Read line by line, the second line of this name is the secret's.
-            siege.plant(&format!("d='{data}/x\n'; mkdir -p \"$d${{SECRET%/*}}\"; ln -s q \"$d$SECRET\"; ln -s \"$SECRET\" {data}/s.isl"));
-            siege.must_have_failed(&rig.call("start").must().text);
-            siege.must_have_failed(&rig.call("stop").must().text);
-            siege.plant(&format!("mkfifo {data}/w.isl; ln -s \"$ROOTS\" '{data}/#innodb_temp'"));
-            siege.must_have_failed(&rig.call("start").must().text);
-            siege.must_have_failed(&rig.force().must().text);
-        });
+        story(
+            &format!("module-{template}-siege"),
+            template,
+            move |database| {
+                let (rig, data) = (&database.rig, database.data.display());
+                let mut siege = Siege::lay(rig.host, "mysql", process);
+                rig.call("start").must();
+                siege.must_have_failed(&rig.call("stop").must().text);
+                siege.plant_notes();
+                siege.must_have_failed(&rig.call("start").must().text);
+                siege.must_have_failed(&rig.call("stop").must().text);
+                // Read line by line, the second line of this name is the secret's.
+                siege.plant(&format!("d='{data}/x\n'; mkdir -p \"$d${{SECRET%/*}}\"; ln -s q \"$d$SECRET\"; ln -s \"$SECRET\" {data}/s.isl"));
+                siege.must_have_failed(&rig.call("start").must().text);
+                siege.must_have_failed(&rig.call("stop").must().text);
+                siege.plant(&format!(
+                    "mkfifo {data}/w.isl; ln -s \"$ROOTS\" '{data}/#innodb_temp'"
+                ));
+                siege.must_have_failed(&rig.call("start").must().text);
+                siege.must_have_failed(&rig.force().must().text);
+            },
+        );
     }
 }

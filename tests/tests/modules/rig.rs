@@ -61,16 +61,27 @@ impl<'a> Rig<'a> {
         fs::create_dir_all(&folder).unwrap();
         fs::create_dir_all(&bin).unwrap();
         for from in [modules.join(template), modules.join("shared")] {
-            for entry in fs::read_dir(&from).unwrap_or_else(|e| panic!("{}: {e}", from.display())).flatten() {
+            for entry in fs::read_dir(&from)
+                .unwrap_or_else(|e| panic!("{}: {e}", from.display()))
+                .flatten()
+            {
                 fs::copy(entry.path(), folder.join(entry.file_name())).unwrap();
             }
         }
         // The host is a machine that has just booted: nobody has made what belongs into /run.
         host.run(["mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", "/run"]);
         host.run(["install", "-d", "-m", "1777", "/run/lock"]);
-        let mut rig = Rig { host, folder, bin, variables: Vec::new() };
+        let mut rig = Rig {
+            host,
+            folder,
+            bin,
+            variables: Vec::new(),
+        };
         rig.set("UNDERSTUDY_MODULE", "tried");
-        rig.set("APP_LOG", &host.dir.join("application.log").display().to_string());
+        rig.set(
+            "APP_LOG",
+            &host.dir.join("application.log").display().to_string(),
+        );
         rig
     }
 
@@ -80,7 +91,10 @@ impl<'a> Rig<'a> {
     }
 
     pub fn replicated(&mut self, directories: &[&Path]) {
-        let words: Vec<_> = directories.iter().map(|dir| dir.display().to_string()).collect();
+        let words: Vec<_> = directories
+            .iter()
+            .map(|dir| dir.display().to_string())
+            .collect();
         self.set("UNDERSTUDY_DIRECTORIES", &words.join(":"));
     }
 
@@ -96,13 +110,30 @@ impl<'a> Rig<'a> {
 
     fn call_with(&self, script: &str, more: &[&str]) -> Said {
         let mut command = self.host.command("env");
-        command.arg(format!("PATH={}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", self.bin.display()));
+        command.arg(format!(
+            "PATH={}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+            self.bin.display()
+        ));
         command.arg(format!("STAND_IN={}", self.state().display()));
-        command.args(self.variables.iter().map(|(name, value)| format!("{name}={value}"))).args(more);
-        let output = command.arg(self.folder.join(script)).current_dir("/").output().unwrap();
-        let text = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
+        command
+            .args(
+                self.variables
+                    .iter()
+                    .map(|(name, value)| format!("{name}={value}")),
+            )
+            .args(more);
+        let output = command
+            .arg(self.folder.join(script))
+            .current_dir("/")
+            .output()
+            .unwrap();
+        let text = String::from_utf8_lossy(&output.stdout).into_owned()
+            + &String::from_utf8_lossy(&output.stderr);
         eprintln!("--- {script} {more:?}: {}\n{text}", output.status);
-        Said { good: output.status.success(), text }
+        Said {
+            good: output.status.success(),
+            text,
+        }
     }
 
     /// Puts a stand-in for a command before the real one; it keeps what it has to remember in `$STAND_IN`.
@@ -114,7 +145,10 @@ impl<'a> Rig<'a> {
     pub fn program(&self, path: &Path, script: &str) {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::create_dir_all(self.state()).unwrap();
-        let head = format!("#!/bin/sh\nSTAND_IN={}\necho \"$(basename \"$0\") $*\" >> \"$STAND_IN/calls\"\n", self.state().display());
+        let head = format!(
+            "#!/bin/sh\nSTAND_IN={}\necho \"$(basename \"$0\") $*\" >> \"$STAND_IN/calls\"\n",
+            self.state().display()
+        );
         fs::write(path, head + script).unwrap();
         fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
         // Scripts give up their rights before they run some of them.
@@ -146,30 +180,47 @@ impl<'a> Rig<'a> {
             "for p in /proc/[0-9]*; do read -r n < $p/comm && [ \"$n\" = {name} ] && grep -qs '^State:.[^ZX]' $p/status && echo ${{p#/proc/}}; done; true"
         );
         let output = self.host.try_run(["sh", "-c", &words]);
-        String::from_utf8_lossy(&output.stdout).lines().map(|line| line.parse().unwrap()).collect()
+        String::from_utf8_lossy(&output.stdout)
+            .lines()
+            .map(|line| line.parse().unwrap())
+            .collect()
     }
 
     /// Waits for it: between a start and the first look a shell becomes the program.
     #[track_caller]
     pub fn must_run(&self, name: &str) {
-        let runs = wait_for(crate::PATIENCE, || (!self.processes(name).is_empty()).then_some(()));
+        let runs = wait_for(crate::PATIENCE, || {
+            (!self.processes(name).is_empty()).then_some(())
+        });
         assert!(runs.is_some(), "{name} does not run");
     }
 
     /// Nothing of that name is left, as soon as what was told to end has ended.
     #[track_caller]
     pub fn must_not_run(&self, name: &str) {
-        if wait_for(crate::PATIENCE, || self.processes(name).is_empty().then_some(())).is_some() {
+        if wait_for(crate::PATIENCE, || {
+            self.processes(name).is_empty().then_some(())
+        })
+        .is_some()
+        {
             return;
         }
-        let listing = self.host.try_run(["ps", "-eo", "pid,ppid,sid,stat,etimes,args"]);
+        let listing = self
+            .host
+            .try_run(["ps", "-eo", "pid,ppid,sid,stat,etimes,args"]);
         panic!("{name} runs:\n{}", String::from_utf8_lossy(&listing.stdout));
     }
 
     /// Sends a signal to processes of the host, one at least: one that served a single client may have ended since it was seen.
     pub fn signal(&self, signal: &str, pids: &[i32]) {
-        let pids = pids.iter().map(i32::to_string).collect::<Vec<_>>().join(" ");
-        let words = format!("sent=false; for p in {pids}; do kill -{signal} $p && sent=true || [ ! -e /proc/$p ] || exit 1; done; $sent");
+        let pids = pids
+            .iter()
+            .map(i32::to_string)
+            .collect::<Vec<_>>()
+            .join(" ");
+        let words = format!(
+            "sent=false; for p in {pids}; do kill -{signal} $p && sent=true || [ ! -e /proc/$p ] || exit 1; done; $sent"
+        );
         self.host.run(["sh", "-c", &words]);
     }
 }
@@ -177,7 +228,15 @@ impl<'a> Rig<'a> {
 /// A directory that belongs to `user`.
 pub fn directory(host: &Host, name: &str, user: &str) -> PathBuf {
     let dir = host.dir.join(name);
-    host.run(["install", "-d", "-m", "700", "-o", user, dir.to_str().unwrap()]);
+    host.run([
+        "install",
+        "-d",
+        "-m",
+        "700",
+        "-o",
+        user,
+        dir.to_str().unwrap(),
+    ]);
     dir
 }
 

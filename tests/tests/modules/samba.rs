@@ -11,7 +11,9 @@ fn a_file_server_lives_and_dies() {
         let host = lab.host("a");
         host.run(["chmod", "755", word(&host.dir)]);
         let [share, state] = ["share", "state"].map(|name| host.dir.join(name));
-        [&share, &state, &state.join("private")].iter().for_each(|dir| fs::create_dir(dir).unwrap());
+        [&share, &state, &state.join("private")]
+            .iter()
+            .for_each(|dir| fs::create_dir(dir).unwrap());
         host.run(["chmod", "777", word(&share)]);
         let (dir, config) = (host.dir.display(), host.dir.join("smb.conf"));
         let settings = format!(
@@ -26,7 +28,10 @@ fn a_file_server_lives_and_dies() {
         rig.set("SMB_DIRECTORY", word(&share));
         rig.replicated(&[&share, &state]);
         rig.call("check-server").must_fail().saying("does not run");
-        rig.call("start").must().saying("is ready").silent_about("WARNING");
+        rig.call("start")
+            .must()
+            .saying("is ready")
+            .silent_about("WARNING");
         rig.call("check-server").must();
         rig.call("start").must().saying("running already");
         let put = format!("put {} copied", config.display());
@@ -54,7 +59,10 @@ fn beside_nfs_it_starts_last_and_stops_first() {
         let host = lab.host("a");
         let rig = Rig::new(&host, "samba-nfs");
         for script in ["nfs-start", "nfs-stop", "samba-start", "samba-stop"] {
-            rig.program(&host.dir.join("module").join(script), &format!("echo {script}"));
+            rig.program(
+                &host.dir.join("module").join(script),
+                &format!("echo {script}"),
+            );
         }
         rig.call("start").must().saying("nfs-start\nsamba-start");
         rig.call("stop").must().saying("samba-stop\nnfs-stop");

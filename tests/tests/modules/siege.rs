@@ -36,7 +36,13 @@ impl<'a> Siege<'a> {
         fs::write(folder.join("inside"), "x").unwrap();
         fs::write(&secret, format!("{SECRET}\n")).unwrap();
         fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).unwrap();
-        let mut siege = Siege { host, user, secret, folder, strangers: Vec::new() };
+        let mut siege = Siege {
+            host,
+            user,
+            secret,
+            folder,
+            strangers: Vec::new(),
+        };
         for name in [program, "a\nb", "x) Z 1 1 1 1"] {
             siege.stranger(name);
         }
@@ -48,13 +54,30 @@ impl<'a> Siege<'a> {
         let program = self.host.dir.join("strangers").join(name);
         fs::create_dir_all(program.parent().unwrap()).unwrap();
         self.host.run(["cp", "/bin/sleep", word(&program)]);
-        let mut child = self.shell(STRANGER, "echo $$; exec \"$0\" 600").arg(&program).stdout(Stdio::piped()).spawn().unwrap();
+        let mut child = self
+            .shell(STRANGER, "echo $$; exec \"$0\" 600")
+            .arg(&program)
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
         let mut line = String::new();
-        std::io::BufRead::read_line(&mut std::io::BufReader::new(child.stdout.take().unwrap()), &mut line).unwrap();
+        std::io::BufRead::read_line(
+            &mut std::io::BufReader::new(child.stdout.take().unwrap()),
+            &mut line,
+        )
+        .unwrap();
         let pid = line.trim().parse().unwrap();
         self.strangers.push((child, pid));
-        let became = || self.host.run(["readlink", &format!("/proc/{pid}/exe")]).starts_with(word(&program)).then_some(());
-        assert!(wait_for(crate::PATIENCE, became).is_some(), "no process {name:?}");
+        let became = || {
+            self.host
+                .run(["readlink", &format!("/proc/{pid}/exe")])
+                .starts_with(word(&program))
+                .then_some(())
+        };
+        assert!(
+            wait_for(crate::PATIENCE, became).is_some(),
+            "no process {name:?}"
+        );
     }
 
     /// The application's user does what he can: whatever is refused him is refused.
@@ -69,24 +92,45 @@ impl<'a> Siege<'a> {
 
     fn attempt(&self, user: &str, script: &str) {
         let output = self.shell(user, script).output().unwrap();
-        eprintln!("--- planted: {script}\n{}", String::from_utf8_lossy(&output.stderr));
+        eprintln!(
+            "--- planted: {script}\n{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
 
     /// With the rights of `user` and nothing else.
     fn shell(&self, user: &str, script: &str) -> Command {
         let mut command = self.host.command("env");
-        for (name, path) in [("SECRET", self.secret.as_path()), ("ROOTS", &self.folder), ("RUN", Path::new(RUN))] {
+        for (name, path) in [
+            ("SECRET", self.secret.as_path()),
+            ("ROOTS", &self.folder),
+            ("RUN", Path::new(RUN)),
+        ] {
             command.arg(format!("{name}={}", path.display()));
         }
         let group = self.host.run(["id", "-g", user]);
-        command.args(["setpriv", "--reuid", user, "--regid", group.trim(), "--clear-groups", "--", "sh", "-c", script]);
+        command.args([
+            "setpriv",
+            "--reuid",
+            user,
+            "--regid",
+            group.trim(),
+            "--clear-groups",
+            "--",
+            "sh",
+            "-c",
+            script,
+        ]);
         command.current_dir("/");
         command
     }
 
     /// Links and pipes where the scripts keep their own notes; a note that names somebody else's process.
     pub fn plant_notes(&self) {
-        let (victim, since) = (self.strangers[0].1, "$(sed 's/.*) //' /proc/$V/stat | cut -d' ' -f20)");
+        let (victim, since) = (
+            self.strangers[0].1,
+            "$(sed 's/.*) //' /proc/$V/stat | cut -d' ' -f20)",
+        );
         self.plant(&format!(
             "cd \"$RUN\" || exit; for n in {NAMES}; do ln -sfn \"$SECRET\" $n; done; V={victim}; rm -f server.pid; echo $V {since} > server.pid"
         ));
@@ -95,15 +139,26 @@ impl<'a> Siege<'a> {
     /// Nothing of root's was written, moved, given away or told, and no stranger was ended.
     #[track_caller]
     pub fn must_have_failed(&mut self, said: &str) {
-        assert_eq!(fs::read_to_string(&self.secret).unwrap(), format!("{SECRET}\n"), "root wrote through a link");
+        assert_eq!(
+            fs::read_to_string(&self.secret).unwrap(),
+            format!("{SECRET}\n"),
+            "root wrote through a link"
+        );
         assert!(!said.contains(SECRET), "root read it out: {said}");
         let data = fs::metadata(&self.secret).unwrap();
         assert_eq!((data.uid(), data.mode() & 0o777), (0, 0o600));
-        let left: Vec<_> = fs::read_dir(&self.folder).unwrap().flatten().map(|entry| entry.file_name()).collect();
+        let left: Vec<_> = fs::read_dir(&self.folder)
+            .unwrap()
+            .flatten()
+            .map(|entry| entry.file_name())
+            .collect();
         assert_eq!(left, ["inside"], "in a folder of root's");
         assert_eq!(fs::metadata(&self.folder).unwrap().uid(), 0);
         for (child, pid) in &mut self.strangers {
-            assert!(child.try_wait().unwrap().is_none(), "process {pid} of somebody else was ended");
+            assert!(
+                child.try_wait().unwrap().is_none(),
+                "process {pid} of somebody else was ended"
+            );
         }
     }
 }

@@ -55,7 +55,11 @@ esac
 
 fn docker(rig: &mut Rig<'_>) {
     rig.stand_in("docker", DOCKER);
-    fs::write(rig.state().join("mounts"), "bind true /srv/shop\nbind false /etc/localtime\n\n").unwrap();
+    fs::write(
+        rig.state().join("mounts"),
+        "bind true /srv/shop\nbind false /etc/localtime\n\n",
+    )
+    .unwrap();
     fs::write(rig.state().join("works"), "").unwrap();
     rig.replicated(&[Path::new("/srv/shop")]);
     rig.set("CONTAINER", "shop");
@@ -66,33 +70,53 @@ fn docker_container() {
     story("module-docker", "docker", |mut rig| {
         docker(&mut rig);
         rig.set("IMAGE", "shop:2");
-        rig.call("start").must_fail().saying("image shop:2 is not on this node");
+        rig.call("start")
+            .must_fail()
+            .saying("image shop:2 is not on this node");
         rig.set("IMAGE", "shop:1");
         rig.set("CONTAINER_OPTIONS", "--volume /srv/shop:/data");
         rig.set("CHECK_COMMAND", "ask shop");
         rig.calls();
         rig.call("start").must().silent_about("WARNING");
-        assert!(rig.calls().contains("docker create --name shop --volume /srv/shop:/data shop:1\n"));
+        assert!(
+            rig.calls()
+                .contains("docker create --name shop --volume /srv/shop:/data shop:1\n")
+        );
         rig.call("check-container").must();
         fs::write(rig.state().join("silent"), "").unwrap();
         for script in ["start", "check-container", "stop"] {
-            rig.call(script).must_fail().saying("docker does not answer");
+            rig.call(script)
+                .must_fail()
+                .saying("docker does not answer");
         }
         fs::remove_file(rig.state().join("silent")).unwrap();
         fs::remove_file(rig.state().join("works")).unwrap();
-        rig.call("check-container").must_fail().saying("'ask shop' failed");
+        rig.call("check-container")
+            .must_fail()
+            .saying("'ask shop' failed");
         fs::write(rig.state().join("health"), "unhealthy\n").unwrap();
         rig.call("check-container").must_fail().saying("unhealthy");
         fs::remove_file(rig.state().join("health")).unwrap();
         rig.calls();
         rig.call("stop").must();
         let calls = rig.calls();
-        assert!(calls.contains("docker stop --time 30 shop\n") && calls.contains("docker rm --force shop\n"), "{calls}");
+        assert!(
+            calls.contains("docker stop --time 30 shop\n")
+                && calls.contains("docker rm --force shop\n"),
+            "{calls}"
+        );
         rig.call("check-container").must_fail().saying("not there");
         rig.set("CHECK_COMMAND", "");
-        fs::write(rig.state().join("mounts"), "volume true /var/lib/docker/volumes/x/_data\n").unwrap();
+        fs::write(
+            rig.state().join("mounts"),
+            "volume true /var/lib/docker/volumes/x/_data\n",
+        )
+        .unwrap();
         fs::write(rig.state().join("policy"), "always\n").unwrap();
-        rig.call("start").must().saying("volume of docker's").saying("restart policy 'always'");
+        rig.call("start")
+            .must()
+            .saying("volume of docker's")
+            .saying("restart policy 'always'");
         rig.calls();
         rig.force().must();
         assert!(rig.calls().contains("docker kill shop\n"));
@@ -101,8 +125,17 @@ fn docker_container() {
         let mut siege = Siege::lay(rig.host, "nobody", "docker");
         siege.plant_notes();
         siege.plant(&format!("ln -s \"$ROOTS\" {}/sub", data.display()));
-        fs::write(rig.state().join("mounts"), format!("bind true {}/sub\n", data.display())).unwrap();
-        siege.must_have_failed(&rig.call("start").must_fail().saying("is a link that leads out of").text);
+        fs::write(
+            rig.state().join("mounts"),
+            format!("bind true {}/sub\n", data.display()),
+        )
+        .unwrap();
+        siege.must_have_failed(
+            &rig.call("start")
+                .must_fail()
+                .saying("is a link that leads out of")
+                .text,
+        );
     });
 }
 
@@ -113,19 +146,30 @@ fn docker_project() {
         let file = rig.host.dir.join("compose.yaml");
         fs::write(&file, "services: {}\n").unwrap();
         rig.set("COMPOSE_FILE_OF_MODULE", word(&file));
-        rig.call("check-container").must_fail().saying("has no containers");
+        rig.call("check-container")
+            .must_fail()
+            .saying("has no containers");
         rig.call("start").must();
         rig.call("check-container").must();
         rig.calls();
         rig.call("stop").must();
         let calls = rig.calls();
-        assert!(calls.contains("stop --timeout 30") && calls.contains("down"), "{calls}");
+        assert!(
+            calls.contains("stop --timeout 30") && calls.contains("down"),
+            "{calls}"
+        );
         rig.call("stop").must().saying("does not run");
         rig.call("start").must();
         rig.force().must();
         assert!(rig.calls().contains("kill"));
-        fs::write(rig.state().join("mounts"), format!("bind true {}\n", rig.host.dir.display())).unwrap();
-        rig.call("start").must_fail().saying("which decides what root runs");
+        fs::write(
+            rig.state().join("mounts"),
+            format!("bind true {}\n", rig.host.dir.display()),
+        )
+        .unwrap();
+        rig.call("start")
+            .must_fail()
+            .saying("which decides what root runs");
     });
 }
 
@@ -159,7 +203,8 @@ fn oracle() {
         rig.program(&home.join("bin/lsnrctl"), "");
         fs::create_dir_all(home.join("dbs")).unwrap();
         fs::write(home.join("dbs/lkSHOP"), "").unwrap();
-        rig.host.run(["chown", "-R", "nobody", word(&home.join("dbs"))]);
+        rig.host
+            .run(["chown", "-R", "nobody", word(&home.join("dbs"))]);
         // All processes of an instance run one program, and are named after what they do.
         fs::copy("/bin/sleep", rig.state().join("oracle")).unwrap();
         std::os::unix::fs::symlink("oracle", rig.state().join("ora_pmon_SHOP")).unwrap();
@@ -172,8 +217,15 @@ fn oracle() {
         rig.set("ORATAB", word(&oratab));
         rig.replicated(&[Path::new("/u01/oradata")]);
         rig.call("check-sql").must_fail().saying("ORA-01034");
-        let said = rig.call("start").must().saying("the database is open").saying("change the Y");
-        said.saying("/u09/other, which is not replicated").silent_about("/u01/oradata/SHOP,").saying("commit_wait").saying("NOWAIT");
+        let said = rig
+            .call("start")
+            .must()
+            .saying("the database is open")
+            .saying("change the Y");
+        said.saying("/u09/other, which is not replicated")
+            .silent_about("/u01/oradata/SHOP,")
+            .saying("commit_wait")
+            .saying("NOWAIT");
         assert!(!home.join("dbs/lkSHOP").exists());
         rig.must_run("ora_pmon_SHOP");
         rig.call("check-sql").must();
@@ -182,7 +234,9 @@ fn oracle() {
         rig.call("check-sql").must_fail().saying("not READ WRITE");
         fs::write(rig.state().join("hangs"), "").unwrap();
         rig.set("CHECK_SECONDS", "1");
-        rig.call("check-sql").must_fail().saying("did not answer within 1 s");
+        rig.call("check-sql")
+            .must_fail()
+            .saying("did not answer within 1 s");
         rig.set("CHECK_SECONDS", "20");
         rig.call("stop").must();
         rig.must_not_run("ora_pmon_SHOP");
@@ -198,7 +252,10 @@ fn oracle() {
         // A process of the same user with the same name was taken for the instance, and killed.
         let other = rig.host.dir.join("ora_smon_SHOP");
         fs::copy("/bin/sleep", &other).unwrap();
-        siege.plant(&format!("setsid {} 600 < /dev/null > /dev/null 2>&1 &", word(&other)));
+        siege.plant(&format!(
+            "setsid {} 600 < /dev/null > /dev/null 2>&1 &",
+            word(&other)
+        ));
         rig.must_run("ora_smon_SHOP");
         rig.force().must().saying("does not run");
         rig.must_run("ora_smon_SHOP");
@@ -225,7 +282,11 @@ esac
 #[test]
 fn sqlserver() {
     story("module-sqlserver", "sqlserver", |mut rig| {
-        let (server, login, data) = (rig.host.dir.join("sqlservr"), rig.host.dir.join("login"), rig.host.dir.join("mssql"));
+        let (server, login, data) = (
+            rig.host.dir.join("sqlservr"),
+            rig.host.dir.join("login"),
+            rig.host.dir.join("mssql"),
+        );
         rig.stand_in("sqlcmd", SQLCMD);
         fs::create_dir_all(data.join("data")).unwrap();
         rig.program(&server, "echo $$ > \"$STAND_IN/server\"\nexec sleep 600\n");
@@ -234,21 +295,40 @@ fn sqlserver() {
         rig.set("MSSQL_LOGIN", word(&login));
         rig.set("MSSQL_DATA", word(&data));
         rig.replicated(&[&data, Path::new("/var/opt/mssql")]);
-        rig.call("start").must_fail().saying("cannot read").saying("PASSWORD=word");
+        rig.call("start")
+            .must_fail()
+            .saying("cannot read")
+            .saying("PASSWORD=word");
         rig.force().must();
         fs::write(&login, "LOGIN=watcher\nPASSWORD=secret\n").unwrap();
         rig.call("check-sql").must_fail();
         rig.set("PROGRESS", "0");
-        let said = rig.call("start").must().saying("SQL Server is not ready yet after").saying("shop RECOVERING");
-        let said = said.saying("SQL Server is ready").saying("/srv/far, which is not replicated");
+        let said = rig
+            .call("start")
+            .must()
+            .saying("SQL Server is not ready yet after")
+            .saying("shop RECOVERING");
+        let said = said
+            .saying("SQL Server is ready")
+            .saying("/srv/far, which is not replicated");
         said.saying("DANGEROUS SETTING delayed durability of shop = FORCED");
         rig.call("check-sql").must();
-        assert!(!rig.calls().contains("secret"), "the password is on a command line");
+        assert!(
+            !rig.calls().contains("secret"),
+            "the password is on a command line"
+        );
         rig.call("stop").must();
         rig.must_not_run("sleep");
         let mut siege = Siege::lay(rig.host, "nobody", "sqlservr");
         siege.plant_notes();
-        fs::write(&login, format!("LOGIN='watcher'\nPASSWORD=\"secret\"\ntouch {}/made\n", siege.folder.display())).unwrap();
+        fs::write(
+            &login,
+            format!(
+                "LOGIN='watcher'\nPASSWORD=\"secret\"\ntouch {}/made\n",
+                siege.folder.display()
+            ),
+        )
+        .unwrap();
         siege.must_have_failed(&rig.call("start").must().text);
         siege.must_have_failed(&rig.force().must().saying("has stopped").text);
         rig.must_not_run("sleep");
@@ -283,24 +363,35 @@ fn k3s() {
         rig.set("K3S_NODE", "one");
         rig.replicated(&[&data.join("server")]);
         rig.call("check-api").must_fail().saying("refused");
-        rig.call("start").must().saying("k3s is ready").silent_about("WARNING");
+        rig.call("start")
+            .must()
+            .saying("k3s is ready")
+            .silent_about("WARNING");
         assert!(!data.join("server/db/state.db-shm").exists());
         assert!(rig.calls().contains("k3s kubectl uncordon one\n"));
         rig.call("check-api").must();
         fs::write(rig.state().join("node"), "False").unwrap();
-        rig.call("check-api").must_fail().saying("node one is not Ready");
+        rig.call("check-api")
+            .must_fail()
+            .saying("node one is not Ready");
         rig.call("stop").must();
         rig.must_not_run("sleep");
         let calls = rig.calls();
         let drained = calls.find("kubectl drain one").expect("drained");
-        assert!(drained < calls.find("k3s-killall.sh").expect("containers ended"), "{calls}");
+        assert!(
+            drained < calls.find("k3s-killall.sh").expect("containers ended"),
+            "{calls}"
+        );
         fs::write(rig.state().join("node"), "True").unwrap();
         fs::create_dir_all(data.join("server/db/etcd")).unwrap();
         rig.call("start").must().saying("embedded etcd");
         rig.calls();
         rig.force().must();
         let calls = rig.calls();
-        assert!(!calls.contains("drain") && calls.contains("k3s-killall.sh"), "{calls}");
+        assert!(
+            !calls.contains("drain") && calls.contains("k3s-killall.sh"),
+            "{calls}"
+        );
         rig.must_not_run("sleep");
         let mut siege = Siege::lay(rig.host, "nobody", "k3s");
         siege.plant_notes();
@@ -312,9 +403,11 @@ fn k3s() {
 }
 
 /// The kernel's NFS server is a number of threads, and has the machine's name of the moment when it was started.
-const NFSD: &str = r#"for last; do :; done; echo "$last" > "$STAND_IN/threads"; hostname > "$STAND_IN/name""#;
+const NFSD: &str =
+    r#"for last; do :; done; echo "$last" > "$STAND_IN/threads"; hostname > "$STAND_IN/name""#;
 /// Is ready when it watches something, which it does late; ends if the server was started before.
-const NFSDCLD: &str = r#"sleep 0.5; grep -qs '[1-9]' "$STAND_IN/threads" || exec tail -n 0 -f "$0""#;
+const NFSDCLD: &str =
+    r#"sleep 0.5; grep -qs '[1-9]' "$STAND_IN/threads" || exec tail -n 0 -f "$0""#;
 
 #[test]
 fn nfs() {
@@ -322,34 +415,74 @@ fn nfs() {
         rig.stand_in("rpc.nfsd", NFSD);
         rig.stand_in("rpc.mountd", "exec sleep 600");
         rig.stand_in("nfsdcld", NFSDCLD);
-        rig.stand_in("exportfs", r#"case $1 in -i) echo "($3)" > "$STAND_IN/etab" ;; -s) cat "$STAND_IN/etab" ;; esac"#);
-        ["mountpoint", "modprobe", "rpcinfo"].iter().for_each(|asked| rig.stand_in(asked, ""));
-        let (share, clients) = (directory(rig.host, "share", "nobody"), directory(rig.host, "clients", "root"));
-        let values = [("DIRECTORY", word(&share)), ("STATE", word(&clients)), ("CLIENTS", "10.0.0.0/24 *.example.org")];
-        let more = [("OPTIONS", "rw,sync"), ("FSID", "7"), ("GRACE", "15"), ("THREADS", "4")];
-        values.iter().chain(&more).for_each(|(name, value)| rig.set(&format!("NFS_{name}"), value));
+        rig.stand_in(
+            "exportfs",
+            r#"case $1 in -i) echo "($3)" > "$STAND_IN/etab" ;; -s) cat "$STAND_IN/etab" ;; esac"#,
+        );
+        ["mountpoint", "modprobe", "rpcinfo"]
+            .iter()
+            .for_each(|asked| rig.stand_in(asked, ""));
+        let (share, clients) = (
+            directory(rig.host, "share", "nobody"),
+            directory(rig.host, "clients", "root"),
+        );
+        let values = [
+            ("DIRECTORY", word(&share)),
+            ("STATE", word(&clients)),
+            ("CLIENTS", "10.0.0.0/24 *.example.org"),
+        ];
+        let more = [
+            ("OPTIONS", "rw,sync"),
+            ("FSID", "7"),
+            ("GRACE", "15"),
+            ("THREADS", "4"),
+        ];
+        values
+            .iter()
+            .chain(&more)
+            .for_each(|(name, value)| rig.set(&format!("NFS_{name}"), value));
         let state = rig.state();
         rig.set("NFS_CONTROL", word(&state));
         rig.replicated(&[&share]);
         rig.call("check-server").must_fail().saying("does not run");
-        rig.call("start").must().saying("is ready").saying("the list of clients is in");
-        assert!(rig.calls().contains(&format!("exportfs -i -o rw,sync,fsid=7 *.example.org:{}\n", share.display())));
-        assert_eq!(fs::read_to_string(state.join("name")).unwrap(), "nfs-tried\n", "both nodes are one server");
+        rig.call("start")
+            .must()
+            .saying("is ready")
+            .saying("the list of clients is in");
+        assert!(rig.calls().contains(&format!(
+            "exportfs -i -o rw,sync,fsid=7 *.example.org:{}\n",
+            share.display()
+        )));
+        assert_eq!(
+            fs::read_to_string(state.join("name")).unwrap(),
+            "nfs-tried\n",
+            "both nodes are one server"
+        );
         rig.call("check-server").must();
         fs::write(state.join("etab"), "").unwrap();
-        rig.call("check-server").must_fail().saying("not exported any more");
+        rig.call("check-server")
+            .must_fail()
+            .saying("not exported any more");
         rig.call("start").must().saying("running already");
         rig.call("stop").must().saying("has stopped");
         rig.must_not_run("sleep");
         rig.must_not_run("tail");
         rig.call("stop").must().saying("does not run");
         fs::write(state.join("threads"), "8").unwrap();
-        rig.call("start").must_fail().saying("has an NFS server already");
+        rig.call("start")
+            .must_fail()
+            .saying("has an NFS server already");
         rig.call("stop").must();
-        assert_eq!(fs::read_to_string(state.join("threads")).unwrap(), "8", "the stop after it ended somebody else's server");
+        assert_eq!(
+            fs::read_to_string(state.join("threads")).unwrap(),
+            "8",
+            "the stop after it ended somebody else's server"
+        );
         fs::write(state.join("threads"), "0").unwrap();
         rig.host.run(["chmod", "777", word(&clients)]);
-        rig.call("start").must_fail().saying("others than root may write");
+        rig.call("start")
+            .must_fail()
+            .saying("others than root may write");
         rig.must_not_run("sleep");
     });
 }
@@ -386,21 +519,41 @@ fn a_libvirt_guest() {
         rig.replicated(&[&images]);
         rig.call("check-guest").must_fail().saying("guest win is");
         rig.call("start").must_fail().saying("has no <uuid>");
-        fs::write(images.join("domain.xml"), xml.replace("<os>", "<uuid>4f3c1d5e</uuid><os>")).unwrap();
-        let said = rig.call("start").must().saying("is ready").saying("DANGEROUS SETTING cache of a disk of win = unsafe");
-        said.saying("/var/lib/libvirt/qemu/nvram, which is not replicated").saying("disk /dev/sdz of win is a block");
+        fs::write(
+            images.join("domain.xml"),
+            xml.replace("<os>", "<uuid>4f3c1d5e</uuid><os>"),
+        )
+        .unwrap();
+        let said = rig
+            .call("start")
+            .must()
+            .saying("is ready")
+            .saying("DANGEROUS SETTING cache of a disk of win = unsafe");
+        said.saying("/var/lib/libvirt/qemu/nvram, which is not replicated")
+            .saying("disk /dev/sdz of win is a block");
         let calls = rig.calls();
-        for asked in ["autostart --disable win", "managedsave-remove win", "start win"] {
+        for asked in [
+            "autostart --disable win",
+            "managedsave-remove win",
+            "start win",
+        ] {
             assert!(calls.contains(asked), "{asked}: {calls}");
         }
         rig.call("check-guest").must();
         fs::remove_file(rig.state().join("agent")).unwrap();
-        rig.call("check-guest").must_fail().saying("its agent did not answer");
+        rig.call("check-guest")
+            .must_fail()
+            .saying("its agent did not answer");
         fs::write(rig.state().join("guest"), "paused\n").unwrap();
-        rig.call("check-guest").must_fail().saying("guest win is paused");
+        rig.call("check-guest")
+            .must_fail()
+            .saying("guest win is paused");
         fs::write(rig.state().join("guest"), "running\n").unwrap();
         rig.call("stop").must().saying("is off now");
-        assert!(rig.calls().matches("shutdown win").count() >= 2, "the button is pressed again");
+        assert!(
+            rig.calls().matches("shutdown win").count() >= 2,
+            "the button is pressed again"
+        );
         fs::write(rig.state().join("agent"), "").unwrap();
         rig.call("start").must();
         rig.force().must();

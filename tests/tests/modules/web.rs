@@ -20,7 +20,10 @@ fn nginx(host: &Host) -> String {
 fn apache(host: &Host) -> String {
     let dir = host.dir.display();
     let modules = ["mpm_event", "authz_core", "dir", "alias"];
-    let modules: String = modules.iter().map(|m| format!("LoadModule {m}_module /usr/lib/apache2/modules/mod_{m}.so\n")).collect();
+    let modules: String = modules
+        .iter()
+        .map(|m| format!("LoadModule {m}_module /usr/lib/apache2/modules/mod_{m}.so\n"))
+        .collect();
     fs::write(host.dir.join("index.html"), "hello").unwrap();
     format!(
         "{modules}ServerRoot {dir}\nServerName test\nPidFile {dir}/apache.pid\nMutex file:{dir} default\nErrorLog {dir}/apache-error.log\n\
@@ -54,7 +57,9 @@ fn story(template: &'static str, process: &'static str, configuration: fn(&Host)
         rig.force().must();
         rig.must_not_run(process);
         fs::write(&file, "nonsense\n").unwrap();
-        rig.call("start").must_fail().saying("does not accept its configuration");
+        rig.call("start")
+            .must_fail()
+            .saying("does not accept its configuration");
         rig.must_not_run(process);
     });
 }
@@ -74,7 +79,10 @@ fn whole_life(rig: &mut Rig<'_>, process: &str) {
     rig.call("start").must();
     let master = *rig.processes(process).iter().min().unwrap();
     rig.signal("KILL", &[master]);
-    wait_for(crate::PATIENCE, || (!rig.processes(process).contains(&master)).then_some(())).expect("the master ends");
+    wait_for(crate::PATIENCE, || {
+        (!rig.processes(process).contains(&master)).then_some(())
+    })
+    .expect("the master ends");
     rig.call("start").must();
     rig.call("check-http").must();
     rig.force().must();

@@ -15,7 +15,11 @@ fn in_sync(lab: &std::sync::Arc<Lab>) -> Pair {
     let mut pair = Pair::prepare(lab);
     pair.secondary = Some(pair.receive().spawn());
     pair.secondary().wait_ready();
-    pair.primary = Some(pair.mount().args(["--ack", "async", "--peer-timeout", "60s"]).spawn());
+    pair.primary = Some(
+        pair.mount()
+            .args(["--ack", "async", "--peer-timeout", "60s"])
+            .spawn(),
+    );
     pair.primary().wait_ready();
     pair.wait_in_sync();
     pair
@@ -39,16 +43,31 @@ fn what_was_flushed_and_never_arrived_is_kept_aside() {
         // By hand: the other one goes on, and this one returns.
         pair.b.undeafen(pair.link.second.0);
         let at = pair.link.first_socket(PORT).to_string();
-        let named = |start: Start| start.args(["--name", "pair"]).args([Path::new("--key"), &pair.key]);
-        let leads = named(Start::under(&pair.b, &[], "mount", &pair.dir_b).args(["--to", &at, "--alone"])).spawn();
+        let named = |start: Start| {
+            start
+                .args(["--name", "pair"])
+                .args([Path::new("--key"), &pair.key])
+        };
+        let leads =
+            named(Start::under(&pair.b, &[], "mount", &pair.dir_b).args(["--to", &at, "--alone"]))
+                .spawn();
         leads.wait_ready();
         fs::write(pair.replica().join("after"), "it went on").expect("write");
-        let follows = named(Start::under(&pair.a, &[], "receive", &pair.dir_a).args(["--listen", &at])).spawn();
+        let follows =
+            named(Start::under(&pair.a, &[], "receive", &pair.dir_a).args(["--listen", &at]))
+                .spawn();
         follows.wait_ready();
         follows.wait_state("SECOND", "uptodate");
         assert!(!pair.mounted().join("late").exists() && pair.mounted().join("after").exists());
-        let kept = fs::read_dir(pair.dir_a.join(".understudy/kept")).expect("something is kept").flatten().next().expect("a tree");
-        assert_eq!(fs::read_to_string(kept.path().join("tree/late")).expect("kept"), "flushed here");
+        let kept = fs::read_dir(pair.dir_a.join(".understudy/kept"))
+            .expect("something is kept")
+            .flatten()
+            .next()
+            .expect("a tree");
+        assert_eq!(
+            fs::read_to_string(kept.path().join("tree/late")).expect("kept"),
+            "flushed here"
+        );
     });
 }
 
@@ -65,7 +84,11 @@ fn a_cut_takes_only_the_end() {
             pair.secondary().wait_state("WAIT", "uptodate");
             let verdict = check_final(&notes, &read_all(&pair.replica(), THREADS));
             assert!(verdict.disorder.is_empty(), "{verdict:?}");
-            eprintln!("{} registers of {} operations lack their end", verdict.lost.len(), verdict.acknowledged);
+            eprintln!(
+                "{} registers of {} operations lack their end",
+                verdict.lost.len(),
+                verdict.acknowledged
+            );
             pair.secondary.take().expect("runs").stop();
             lab.clear();
         }

@@ -28,13 +28,21 @@ fn ack_disk() {
 fn ack_disk_waits_for_the_secondarys_disk() {
     scenario("ack-disk-slow", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
-        pair.secondary = Some(pair.receive().env("UNDERSTUDY_TEST_FSYNC_DELAY", "2s").spawn());
+        pair.secondary = Some(
+            pair.receive()
+                .env("UNDERSTUDY_TEST_FSYNC_DELAY", "2s")
+                .spawn(),
+        );
         pair.secondary().wait_ready();
         pair.primary = Some(pair.mount().args(["--ack", "disk"]).spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         let start = Instant::now();
         std::fs::write(pair.mounted().join("file"), "content").expect("write");
-        assert!(start.elapsed() >= Duration::from_secs(2), "acknowledged after {:?}", start.elapsed());
+        assert!(
+            start.elapsed() >= Duration::from_secs(2),
+            "acknowledged after {:?}",
+            start.elapsed()
+        );
     });
 }

@@ -23,9 +23,14 @@ fn in_sync(lab: &Arc<Lab>, options: &[&str]) -> Pair {
 
 /// Of the primary, from `status`.
 fn figure(pair: &Pair, name: &str) -> f64 {
-    let output = command(&pair.a).args(["status", "pair", "--json"]).output().expect("run nsenter");
+    let output = command(&pair.a)
+        .args(["status", "pair", "--json"])
+        .output()
+        .expect("run nsenter");
     let status: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
-    status["modules"][0]["counters"][name].as_f64().unwrap_or_else(|| panic!("no {name} in {status}"))
+    status["modules"][0]["counters"][name]
+        .as_f64()
+        .unwrap_or_else(|| panic!("no {name} in {status}"))
 }
 
 #[test]
@@ -38,8 +43,14 @@ fn only_a_flush_waits() {
         assert!(figure(&pair, "on_way_operations") >= 1.0 && figure(&pair, "on_way_bytes") >= 10.0);
         let written = figure(&pair, "sequence");
         let flush = std::thread::spawn(move || file.sync_all());
-        wait_for(PATIENCE, || (figure(&pair, "sequence") > written).then_some(())).expect("the flush is sent");
-        assert!(!flush.is_finished(), "it was answered by a node that does not run");
+        wait_for(PATIENCE, || {
+            (figure(&pair, "sequence") > written).then_some(())
+        })
+        .expect("the flush is sent");
+        assert!(
+            !flush.is_finished(),
+            "it was answered by a node that does not run"
+        );
         pair.secondary().thaw();
         flush.join().expect("no panic").expect("fsync");
         pair.finish();
@@ -54,8 +65,12 @@ fn who_is_too_far_ahead_waits() {
         let run = Run::start(&pair.mounted(), THREADS, seed("ack-fsync-ahead"), false);
         run.wait_acknowledged(200, WORK);
         pair.secondary().freeze();
-        let wait_age =
-            |age: f64| wait_for(PATIENCE, || (figure(&pair, "on_way_milliseconds") > age * 1000.0).then_some(())).expect("it gets older");
+        let wait_age = |age: f64| {
+            wait_for(PATIENCE, || {
+                (figure(&pair, "on_way_milliseconds") > age * 1000.0).then_some(())
+            })
+            .expect("it gets older")
+        };
         wait_age(3.0);
         let answered = run.acknowledged();
         wait_age(4.0);
@@ -103,7 +118,10 @@ fn a_cut_at_any_moment_takes_only_the_end() {
             verdict.must_be_clean();
             missing += check_final(&notes, &seen).lost.len();
             pair.secondary.take().expect("runs").stop();
-            eprintln!("round {round}: {} were to be there, and are", verdict.acknowledged);
+            eprintln!(
+                "round {round}: {} were to be there, and are",
+                verdict.acknowledged
+            );
             lab.clear();
         }
         eprintln!("{missing} registers lacked their end");
@@ -116,7 +134,12 @@ fn an_end_in_order_takes_nothing() {
     scenario("ack-fsync-leaves", LIMIT, |lab| {
         for round in 0..3 {
             let mut pair = in_sync(lab, &[]);
-            let run = Run::start(&pair.mounted(), THREADS, seed("ack-fsync-leaves") + round, false);
+            let run = Run::start(
+                &pair.mounted(),
+                THREADS,
+                seed("ack-fsync-leaves") + round,
+                false,
+            );
             run.wait_acknowledged(500, WORK);
             let notes = run.stop();
             pair.primary.take().expect("runs").stop();

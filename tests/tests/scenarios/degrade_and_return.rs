@@ -37,7 +37,10 @@ fn without_alone_the_primary_waits() {
         let mut pair = Pair::prepare(lab);
         pair.primary = Some(pair.mount().spawn());
         pair.primary().wait_state("WAIT", "uptodate");
-        let ready = pair.primary().said_since(0).contains(&tests::engine::Said::Ready);
+        let ready = pair
+            .primary()
+            .said_since(0)
+            .contains(&tests::engine::Said::Ready);
         assert!(!ready, "ready without a secondary");
         pair.secondary = Some(pair.receive().spawn());
         pair.primary().wait_ready();

@@ -23,7 +23,15 @@ fn readers_never_keep_what_a_direct_write_replaced() {
                         }
                     });
                 }
-                let words = ["--name=direct", "--ioengine=libaio", "--direct=1", "--iodepth=16", "--rw=randwrite", "--bs=4k", "--size=4m"];
+                let words = [
+                    "--name=direct",
+                    "--ioengine=libaio",
+                    "--direct=1",
+                    "--iodepth=16",
+                    "--rw=randwrite",
+                    "--bs=4k",
+                    "--size=4m",
+                ];
                 let seed = format!("--randseed={round}");
                 let output = pair
                     .a
@@ -35,10 +43,21 @@ fn readers_never_keep_what_a_direct_write_replaced() {
                     .output();
                 ended.store(true, SeqCst);
                 let output = output.expect("run fio");
-                assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+                assert!(
+                    output.status.success(),
+                    "{}",
+                    String::from_utf8_lossy(&output.stderr)
+                );
             });
-            let (here, there) = (fs::read(&file).expect("read"), fs::read(pair.replica().join("file")).expect("read"));
-            let old = here.chunks(4096).zip(there.chunks(4096)).filter(|(here, there)| here != there).count();
+            let (here, there) = (
+                fs::read(&file).expect("read"),
+                fs::read(pair.replica().join("file")).expect("read"),
+            );
+            let old = here
+                .chunks(4096)
+                .zip(there.chunks(4096))
+                .filter(|(here, there)| here != there)
+                .count();
             assert_eq!(old, 0, "pages with old data after round {round}");
         }
         pair.finish();

@@ -9,9 +9,19 @@ use tests::pair::Pair;
 
 /// A process on host `a` that has a file of the directory open for writing.
 fn hold(pair: &Pair) -> Child {
-    let script = format!("exec 3>>{}; exec sleep 1000", pair.dir_a.join("open").display());
-    let holder = pair.a.command("bash").args(["-c", &script]).stdin(Stdio::null()).spawn().expect("run bash");
-    wait_for(LIMIT, || pair.mounted().join("open").exists().then_some(())).expect("the file appears");
+    let script = format!(
+        "exec 3>>{}; exec sleep 1000",
+        pair.dir_a.join("open").display()
+    );
+    let holder = pair
+        .a
+        .command("bash")
+        .args(["-c", &script])
+        .stdin(Stdio::null())
+        .spawn()
+        .expect("run bash");
+    wait_for(LIMIT, || pair.mounted().join("open").exists().then_some(()))
+        .expect("the file appears");
     holder
 }
 
@@ -21,8 +31,13 @@ fn directory_in_use() {
         let mut pair = Pair::prepare(lab);
         let mut holder = hold(&pair);
         let pid = only_child(holder.id()).expect("nsenter forks");
-        let inner = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the holder lives");
-        let inner = inner.lines().find(|line| line.starts_with("NSpid")).expect("NSpid").to_owned();
+        let inner =
+            std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the holder lives");
+        let inner = inner
+            .lines()
+            .find(|line| line.starts_with("NSpid"))
+            .expect("NSpid")
+            .to_owned();
         let inner = inner.split_whitespace().last().expect("a number");
         let receive = pair.receive().spawn();
         receive.wait_ready();
@@ -45,10 +60,18 @@ fn a_directory_in_use_is_reported_at_the_end() {
         let mut holder = hold(&pair);
         tests::hosts::kill(pair.primary().pid(), rustix::process::Signal::TERM);
         let told = wait_for(tests::engine::PATIENCE, || {
-            let said = format!("{:?} {}", pair.primary().said_since(0), pair.primary().stderr());
+            let said = format!(
+                "{:?} {}",
+                pair.primary().said_since(0),
+                pair.primary().stderr()
+            );
             said.contains("use").then_some(())
         });
-        assert!(told.is_some(), "nobody says who holds the directory: {}", pair.primary().stderr());
+        assert!(
+            told.is_some(),
+            "nobody says who holds the directory: {}",
+            pair.primary().stderr()
+        );
         pair.a.power_off();
         let _ = holder.wait();
     });

@@ -28,14 +28,29 @@ fn a_directory_never_shows_what_it_was_before_a_change() {
                 threads.spawn(|| {
                     together.wait();
                     // As any stat does after a listing.
-                    statx(CWD, &dir, AtFlags::STATX_FORCE_SYNC, StatxFlags::BASIC_STATS).expect("look");
+                    statx(
+                        CWD,
+                        &dir,
+                        AtFlags::STATX_FORCE_SYNC,
+                        StatxFlags::BASIC_STATS,
+                    )
+                    .expect("look");
                 });
                 together.wait();
-                if round % 2 == 0 { fs::create_dir(child) } else { fs::remove_dir(child) }.expect("change");
+                if round % 2 == 0 {
+                    fs::create_dir(child)
+                } else {
+                    fs::remove_dir(child)
+                }
+                .expect("change");
             });
             links(&dir) != empty + u64::from(round % 2 == 0 && empty > 1)
         });
-        assert_eq!(stale.count(), 0, "changes after which the directory looked as before");
+        assert_eq!(
+            stale.count(),
+            0,
+            "changes after which the directory looked as before"
+        );
         pair.finish();
     });
 }

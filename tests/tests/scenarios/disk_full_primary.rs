@@ -23,7 +23,8 @@ fn disk_full_primary() {
             }
         };
         assert_eq!(error.kind(), ErrorKind::StorageFull);
-        let small = (0..100_000).map(|n| fs::write(pair.mounted().join(format!("small{n}")), vec![1; 8192]));
+        let small = (0..100_000)
+            .map(|n| fs::write(pair.mounted().join(format!("small{n}")), vec![1; 8192]));
         let error = small.take_while(|result| result.is_ok()).count();
         assert!(error < 100_000, "a full disk took 100,000 files");
         drop(big);
@@ -32,7 +33,10 @@ fn disk_full_primary() {
         fs::remove_file(pair.mounted().join("big")).expect("room can be made");
         fs::write(pair.mounted().join("after"), vec![3; 1 << 20]).expect("there is room again");
         let said = pair.primary().said_since(mark);
-        assert!(!said.iter().any(|said| said.is_state("ALONE")), "the primary's error dropped the secondary: {said:?}");
+        assert!(
+            !said.iter().any(|said| said.is_state("ALONE")),
+            "the primary's error dropped the secondary: {said:?}"
+        );
         pair.finish();
     });
 }

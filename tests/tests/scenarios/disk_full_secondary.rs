@@ -18,10 +18,18 @@ fn disk_full_secondary() {
         let mark = pair.primary().mark();
 
         fs::write(pair.mounted().join("big"), vec![7; 128 << 20]).expect("the primary has room");
-        let said = pair.primary().wait_since(mark, "ALONE", PATIENCE, |said| said.is_state("ALONE"));
-        let Said::State { reason, .. } = said else { unreachable!("a state was waited for") };
-        assert!(reason.contains("full") || reason.contains("space"), "the reason is not told: {reason}");
-        fs::write(pair.mounted().join("meanwhile"), "the application goes on").expect("write alone");
+        let said = pair
+            .primary()
+            .wait_since(mark, "ALONE", PATIENCE, |said| said.is_state("ALONE"));
+        let Said::State { reason, .. } = said else {
+            unreachable!("a state was waited for")
+        };
+        assert!(
+            reason.contains("full") || reason.contains("space"),
+            "the reason is not told: {reason}"
+        );
+        fs::write(pair.mounted().join("meanwhile"), "the application goes on")
+            .expect("write alone");
 
         fs::remove_file(pair.mounted().join("big")).expect("remove");
         pair.wait_in_sync();

@@ -24,7 +24,14 @@ fn exchanged_directories_keep_equal_times() {
             // Several ticks of the kernel's clock: each node has its own by then.
             std::thread::sleep(Duration::from_millis(7));
             for other in ["two/inner", "two/file"] {
-                renameat_with(CWD, root.join("one/inner"), CWD, root.join(other), RenameFlags::EXCHANGE).expect("exchange");
+                renameat_with(
+                    CWD,
+                    root.join("one/inner"),
+                    CWD,
+                    root.join(other),
+                    RenameFlags::EXCHANGE,
+                )
+                .expect("exchange");
             }
         }
         pair.finish();

@@ -19,14 +19,21 @@ fn what_was_excluded_is_on_both_when_its_rename_returns() {
         let mut pair = Pair::prepare(lab);
         pair.secondary = Some(pair.receive().spawn());
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount().args(["--exclude", "/**/*.tmp", "--exclude", "/cache/**"]).spawn());
+        pair.primary = Some(
+            pair.mount()
+                .args(["--exclude", "/**/*.tmp", "--exclude", "/cache/**"])
+                .spawn(),
+        );
         pair.primary().wait_ready();
         pair.wait_in_sync();
         let (root, replica) = (pair.mounted(), pair.replica());
         for n in 0..100 {
             let text = format!("saved {n}");
             save(&root, &text);
-            assert_eq!(fs::read_to_string(replica.join("x")).expect("read the replica"), text);
+            assert_eq!(
+                fs::read_to_string(replica.join("x")).expect("read the replica"),
+                text
+            );
         }
         // The secondary dies while files are saved, and returns while they are.
         let ended = AtomicBool::new(false);
@@ -43,7 +50,10 @@ fn what_was_excluded_is_on_both_when_its_rename_returns() {
             pair.secondary_returns();
             ended.store(true, SeqCst);
             let text = format!("saved meanwhile {}", saving.join().expect("no save fails"));
-            assert_eq!(fs::read_to_string(replica.join("x")).expect("read the replica"), text);
+            assert_eq!(
+                fs::read_to_string(replica.join("x")).expect("read the replica"),
+                text
+            );
         });
         // A whole directory: the secondary is brought up to date, and has its files.
         fs::create_dir_all(root.join("cache/deep")).expect("mkdir");
@@ -52,7 +62,10 @@ fn what_was_excluded_is_on_both_when_its_rename_returns() {
         fs::rename(root.join("cache"), root.join("data")).expect("rename");
         pair.wait_alone_since(mark);
         pair.wait_in_sync();
-        assert_eq!(fs::read_to_string(replica.join("data/deep/file")).expect("it came"), "content");
+        assert_eq!(
+            fs::read_to_string(replica.join("data/deep/file")).expect("it came"),
+            "content"
+        );
         pair.finish();
     });
 }

@@ -48,12 +48,21 @@ while (<STDIN>) {
 /// A file server on `host`.
 fn serve(host: &Host, verb: &str, dir: &Path, lines: &str) -> String {
     let mut server = host.command("perl");
-    let mut server = server.args(["-e", SERVER, verb]).arg(dir).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("run perl");
+    let mut server = server
+        .args(["-e", SERVER, verb])
+        .arg(dir)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("run perl");
     let mut input = server.stdin.take().expect("it is piped");
     let lines = lines.to_owned();
     let feeding = std::thread::spawn(move || input.write_all(lines.as_bytes()));
     let output = server.wait_with_output().expect("wait for perl");
-    feeding.join().expect("no panic there").expect("tell the names");
+    feeding
+        .join()
+        .expect("no panic there")
+        .expect("tell the names");
     assert!(output.status.success(), "{verb}: {}", output.status);
     String::from_utf8(output.stdout).expect("text")
 }
@@ -65,10 +74,22 @@ fn must_lead(when: &str, host: &Host, dir: &Path, handles: &str, expected: &Expe
     // Every inode that nobody uses leaves the kernel's memory.
     fs::write("/proc/sys/vm/drop_caches", "2").expect("drop caches");
     let told = serve(host, "open", dir, handles);
-    let found: Expected = told.lines().filter_map(|line| line.split_once('\t')).map(|(name, what)| (name.into(), what.into())).collect();
+    let found: Expected = told
+        .lines()
+        .filter_map(|line| line.split_once('\t'))
+        .map(|(name, what)| (name.into(), what.into()))
+        .collect();
     let differs = |(name, what): &(&String, &String)| found.get(*name) != Some(*what);
-    let wrong: Vec<_> = expected.iter().filter(differs).map(|(name, what)| (name, what, found.get(name))).take(9).collect();
-    assert!(wrong.is_empty() && found.len() == expected.len(), "{when}: handles lead elsewhere (name, expected, found): {wrong:#?}");
+    let wrong: Vec<_> = expected
+        .iter()
+        .filter(differs)
+        .map(|(name, what)| (name, what, found.get(name)))
+        .take(9)
+        .collect();
+    assert!(
+        wrong.is_empty() && found.len() == expected.len(),
+        "{when}: handles lead elsewhere (name, expected, found): {wrong:#?}"
+    );
 }
 
 #[test]
@@ -85,8 +106,11 @@ fn handles_outlive_caches_engines_and_nodes() {
             fs::write(at(&name), format!("content {n}")).expect("write");
             expected.insert(name, format!("content {n}"));
         }
-        let names: String =
-            expected.keys().map(|name| format!("{name}\n")).chain(["one/deep\n".into(), "one/deep/deeper\n".into()]).collect();
+        let names: String = expected
+            .keys()
+            .map(|name| format!("{name}\n"))
+            .chain(["one/deep\n".into(), "one/deep/deeper\n".into()])
+            .collect();
         let handles = serve(&pair.a, "take", &pair.dir_a, &names);
         // What happens to them meanwhile.
         fs::remove_file(at("one/file0")).expect("remove");
@@ -96,7 +120,11 @@ fn handles_outlive_caches_engines_and_nodes() {
         fs::rename(at("two/file4"), at("one/deep/file4")).expect("move a file");
         fs::rename(at("one/deep"), at("two/moved")).expect("move a directory");
         for n in (0..FILES).filter(|n| n % 3 == 2 && *n != 2) {
-            fs::rename(at(&format!("two/moved/deeper/file{n}")), at(&format!("one/moved{n}"))).expect("move");
+            fs::rename(
+                at(&format!("two/moved/deeper/file{n}")),
+                at(&format!("one/moved{n}")),
+            )
+            .expect("move");
         }
         expected.insert("one/deep".into(), "/two/moved: deeper file4".into());
         expected.insert("one/deep/deeper".into(), "/two/moved/deeper: file2".into());
@@ -115,21 +143,37 @@ fn handles_outlive_caches_engines_and_nodes() {
         let mark = pair.secondary().mark();
         pair.primary.take().expect("it runs").kill();
         // Told to stop before it knows, it would take the primary for one that goes on without it.
-        pair.secondary().wait_since(mark, "WAIT", PATIENCE, |said| said.is_state("WAIT"));
+        pair.secondary()
+            .wait_since(mark, "WAIT", PATIENCE, |said| said.is_state("WAIT"));
         pair.secondary.take().expect("it runs").stop();
         let at_a = pair.link.first_socket(PORT).to_string();
         let start = |host: &Host, verb: &str, dir: &Path, way: &str| {
-            Start::new(host, verb, dir).args([way, &at_a, "--name", "pair", "--key"]).args([&pair.key]).spawn()
+            Start::new(host, verb, dir)
+                .args([way, &at_a, "--name", "pair", "--key"])
+                .args([&pair.key])
+                .spawn()
         };
         let receiving = start(&pair.a, "receive", &pair.dir_a, "--listen");
         receiving.wait_ready();
         let mounting = start(&pair.b, "mount", &pair.dir_b, "--to");
         (pair.primary, pair.secondary) = (Some(mounting), Some(receiving));
         pair.primary().wait_ready();
-        must_lead("on the other node", &pair.b, &pair.dir_b, &handles, &expected);
+        must_lead(
+            "on the other node",
+            &pair.b,
+            &pair.dir_b,
+            &handles,
+            &expected,
+        );
         pair.wait_in_sync();
         let hidden = "hidden\t129\t000000000200000000000000\n";
-        must_lead("hidden", &pair.b, &pair.dir_b, hidden, &Expected::from([("hidden".into(), STALE.into())]));
+        must_lead(
+            "hidden",
+            &pair.b,
+            &pair.dir_b,
+            hidden,
+            &Expected::from([("hidden".into(), STALE.into())]),
+        );
         pair.primary.take().expect("it runs").stop();
         pair.secondary.take().expect("it runs").stop();
     });
@@ -145,12 +189,16 @@ fn a_handle_from_before_a_crash_leads_to_no_other_file() {
         pair.primary = Some(mount(&pair));
         pair.primary().wait_ready();
         let names: String = (0..100).map(|n| format!("old{n}\n")).collect();
-        names.lines().for_each(|name| fs::write(pair.mounted().join(name), name).expect("write"));
+        names
+            .lines()
+            .for_each(|name| fs::write(pair.mounted().join(name), name).expect("write"));
         let handles = serve(&pair.a, "take", &pair.dir_a, &names);
         pair.primary.take().expect("it runs").kill();
         pair.primary = Some(mount(&pair));
         pair.primary().wait_ready();
-        (0..200).for_each(|n| fs::write(pair.mounted().join(format!("new{n}")), "another").expect("write"));
+        (0..200).for_each(|n| {
+            fs::write(pair.mounted().join(format!("new{n}")), "another").expect("write")
+        });
         fs::write("/proc/sys/vm/drop_caches", "2").expect("drop caches");
         let found = serve(&pair.a, "open", &pair.dir_a, &handles);
         for line in found.lines() {

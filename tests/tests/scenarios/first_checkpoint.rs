@@ -24,7 +24,11 @@ fn the_mark_of_a_first_copy_goes_with_the_first_checkpoint() {
         let run = Run::start(&pair.mounted(), THREADS, seed("first-checkpoint"), false);
         pair.wait_in_sync();
         let gone = wait_for(PATIENCE, || (!everything(&pair)).then_some(()));
-        assert!(gone.is_some(), "everything is marked still: {}", pair.primary().stderr());
+        assert!(
+            gone.is_some(),
+            "everything is marked still: {}",
+            pair.primary().stderr()
+        );
         run.stop();
         pair.finish();
     });
@@ -32,8 +36,18 @@ fn the_mark_of_a_first_copy_goes_with_the_first_checkpoint() {
 
 /// Whether a resync would compare everything.
 fn everything(pair: &Pair) -> bool {
-    let output = command(&pair.a).args(["resync", "pair", "--estimate", "--json"]).output().expect("run nsenter");
-    assert!(output.status.success(), "resync --estimate: {}", String::from_utf8_lossy(&output.stderr));
-    let said: Value = serde_json::from_slice(&output.stdout).expect("resync --estimate --json is JSON");
-    said["everything"].as_bool().unwrap_or_else(|| panic!("no `everything` in {said}"))
+    let output = command(&pair.a)
+        .args(["resync", "pair", "--estimate", "--json"])
+        .output()
+        .expect("run nsenter");
+    assert!(
+        output.status.success(),
+        "resync --estimate: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let said: Value =
+        serde_json::from_slice(&output.stdout).expect("resync --estimate --json is JSON");
+    said["everything"]
+        .as_bool()
+        .unwrap_or_else(|| panic!("no `everything` in {said}"))
 }

@@ -36,17 +36,32 @@ fn what_was_followed_is_flushed_before_the_former_primary_forgets_it() {
         in_sync(&a, &b);
         a.sync();
 
-        let file = OpenOptions::new().write(true).open(a.view().join("file")).expect("open the file");
+        let file = OpenOptions::new()
+            .write(true)
+            .open(a.view().join("file"))
+            .expect("open the file");
         file.write_all_at(&[7; 59_191], 0).expect("write");
         a.kill();
         b.kill();
         drop(file);
         a.engine = Some(a.receive().spawn());
         a.engine().wait_ready();
-        b.engine = Some(b.mount(a.address).env("UNDERSTUDY_TEST_FAIL", "in-sync-before-journal:1").spawn());
-        b.engine.as_mut().expect("it was started").wait_exit(PATIENCE);
+        b.engine = Some(
+            b.mount(a.address)
+                .env("UNDERSTUDY_TEST_FAIL", "in-sync-before-journal:1")
+                .spawn(),
+        );
+        b.engine
+            .as_mut()
+            .expect("it was started")
+            .wait_exit(PATIENCE);
         // It was in sync; that the primary is gone it may have noticed as well.
-        a.engine().wait_since(0, "in sync", PATIENCE, |said| matches!(said, Said::State { reason_code, .. } if reason_code == "in_sync"));
+        a.engine().wait_since(
+            0,
+            "in sync",
+            PATIENCE,
+            |said| matches!(said, Said::State { reason_code, .. } if reason_code == "in_sync"),
+        );
         b.kill();
         let image = b.lose_power();
         b.boot(image);
@@ -59,6 +74,10 @@ fn what_was_followed_is_flushed_before_the_former_primary_forgets_it() {
         in_sync(&a, &b);
         a.sync();
         let found = differences(&a.view(), &b.view(), &Ignore::default());
-        assert!(found.is_empty(), "in sync, and they differ:\n{}", found.join("\n"));
+        assert!(
+            found.is_empty(),
+            "in sync, and they differ:\n{}",
+            found.join("\n")
+        );
     });
 }

@@ -29,24 +29,58 @@ fn histories(name: &'static str, usual: u64, faults: Faults) {
 
 #[test]
 fn histories_with_kills_and_cuts() {
-    histories("histories-kills", 2, Faults { split: true, ..Faults::default() });
+    histories(
+        "histories-kills",
+        2,
+        Faults {
+            split: true,
+            ..Faults::default()
+        },
+    );
 }
 
 #[test]
 fn histories_with_power_cuts() {
-    histories("histories-power", 3, Faults { power: true, ..Faults::default() });
+    histories(
+        "histories-power",
+        3,
+        Faults {
+            power: true,
+            ..Faults::default()
+        },
+    );
 }
 
 #[test]
 fn histories_with_resyncs_that_die_at_points() {
-    histories("histories-points", 2, Faults { power: true, points: true, split: true });
+    histories(
+        "histories-points",
+        2,
+        Faults {
+            power: true,
+            points: true,
+            split: true,
+        },
+    );
 }
 
 #[test]
 fn histories_on_other_file_systems() {
     scenario("histories-kinds", limit(2), |lab| {
-        for (kind, seed) in ["xfs", "btrfs"].into_iter().zip(seeds("histories-kinds", 2)) {
-            play(lab, seed, kind, Faults { power: true, ..Faults::default() }, 2);
+        for (kind, seed) in ["xfs", "btrfs"]
+            .into_iter()
+            .zip(seeds("histories-kinds", 2))
+        {
+            play(
+                lab,
+                seed,
+                kind,
+                Faults {
+                    power: true,
+                    ..Faults::default()
+                },
+                2,
+            );
         }
     });
 }
@@ -60,9 +94,19 @@ fn a_history_notices_one_byte() {
         let history = History::begin(lab, seed, &chosen_kind(), Faults::default());
         history.end(|root| {
             let path = root.join("durable/victim");
-            let victim = [path, root.join("calm1/big")].into_iter().find(|path| path.exists()).expect("the tree has a big file");
-            let time = File::open(&victim).and_then(|file| file.metadata()).and_then(|meta| meta.modified()).expect("look at it");
-            let file = OpenOptions::new().read(true).write(true).open(&victim).expect("open it");
+            let victim = [path, root.join("calm1/big")]
+                .into_iter()
+                .find(|path| path.exists())
+                .expect("the tree has a big file");
+            let time = File::open(&victim)
+                .and_then(|file| file.metadata())
+                .and_then(|meta| meta.modified())
+                .expect("look at it");
+            let file = OpenOptions::new()
+                .read(true)
+                .write(true)
+                .open(&victim)
+                .expect("open it");
             let mut byte = [0];
             file.read_exact_at(&mut byte, 70_000).expect("read");
             file.write_all_at(&[byte[0] ^ 1], 70_000).expect("write");

@@ -35,14 +35,36 @@ fn owners_are_mapped_and_nobody_gains_a_privilege() {
         scenario(name, LIMIT, move |lab| {
             let mut pair = Pair::prepare(lab);
             pair.start_with(&[&["--idmap"], transport].concat());
-            let mounted = pair.a.try_run(["perl".as_ref(), "-e".as_ref(), MOUNT.as_ref(), pair.dir_a.as_os_str()]);
+            let mounted = pair.a.try_run([
+                "perl".as_ref(),
+                "-e".as_ref(),
+                MOUNT.as_ref(),
+                pair.dir_a.as_os_str(),
+            ]);
             if !mounted.status.success() {
-                return assert!(pair.primary().stderr().contains("need Linux 6.12"), "{mounted:?}");
+                return assert!(
+                    pair.primary().stderr().contains("need Linux 6.12"),
+                    "{mounted:?}"
+                );
             }
             pair.a.run(["sh", "-c", WORK]);
-            assert!(pair.a.run(["sh", "-c", LOOK, "/mnt"]).contains("open/own 101000:101000"));
+            assert!(
+                pair.a
+                    .run(["sh", "-c", LOOK, "/mnt"])
+                    .contains("open/own 101000:101000")
+            );
             pair.a.run(["umount", "/mnt"]);
-            assert_eq!(pair.b.run(["sh".as_ref(), "-c".as_ref(), LOOK.as_ref(), pair.dir_b.as_os_str()]).trim_end(), ON_DISK);
+            assert_eq!(
+                pair.b
+                    .run([
+                        "sh".as_ref(),
+                        "-c".as_ref(),
+                        LOOK.as_ref(),
+                        pair.dir_b.as_os_str()
+                    ])
+                    .trim_end(),
+                ON_DISK
+            );
             pair.finish();
         });
     }

@@ -14,7 +14,11 @@ fn initial_copy() {
         let mut pair = Pair::prepare(lab);
         varied_tree(&pair.dir_a.join("tree"));
         for n in 0..3000 {
-            fs::write(pair.dir_a.join(format!("tree/deep/er/{n}")), format!("file {n}")).expect("write");
+            fs::write(
+                pair.dir_a.join(format!("tree/deep/er/{n}")),
+                format!("file {n}"),
+            )
+            .expect("write");
         }
         pair.secondary = Some(pair.receive().spawn());
         pair.secondary().wait_ready();
@@ -26,8 +30,16 @@ fn initial_copy() {
         let notes = run.stop();
         pair.sync();
         check_final(&notes, &read_all(&pair.replica(), THREADS)).must_be_clean();
-        assert!(!pair.mounted().join(".understudy").exists(), "the hidden directory shows");
-        assert!(!fs::read_dir(pair.mounted()).expect("list").flatten().any(|e| e.file_name() == ".understudy"));
+        assert!(
+            !pair.mounted().join(".understudy").exists(),
+            "the hidden directory shows"
+        );
+        assert!(
+            !fs::read_dir(pair.mounted())
+                .expect("list")
+                .flatten()
+                .any(|e| e.file_name() == ".understudy")
+        );
         pair.finish();
     });
 }

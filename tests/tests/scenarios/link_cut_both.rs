@@ -15,7 +15,8 @@ fn cut_and_mend(name: &'static str, cut: fn(&Pair), mend: fn(&Pair)) {
         let (mark_a, mark_b) = (pair.primary().mark(), pair.secondary().mark());
         cut(&pair);
         pair.wait_alone_since(mark_a);
-        pair.secondary().wait_since(mark_b, "WAIT", PATIENCE, |said| said.is_state("WAIT"));
+        pair.secondary()
+            .wait_since(mark_b, "WAIT", PATIENCE, |said| said.is_state("WAIT"));
         run.wait_acknowledged(run.acknowledged() + 500, WORK);
         mend(&pair);
         pair.wait_in_sync();
@@ -41,5 +42,9 @@ fn link_cut_both() {
 
 #[test]
 fn link_down() {
-    cut_and_mend("link-down", |p| p.a.set_link(p.link.first.0, false), |p| p.a.set_link(p.link.first.0, true));
+    cut_and_mend(
+        "link-down",
+        |p| p.a.set_link(p.link.first.0, false),
+        |p| p.a.set_link(p.link.first.0, true),
+    );
 }

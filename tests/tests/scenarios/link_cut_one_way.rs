@@ -9,7 +9,11 @@ use tests::rng::seed;
 fn deaf(name: &'static str, primary: bool) {
     scenario(name, LIMIT, move |lab| {
         let pair = Pair::in_sync(lab);
-        let (host, nic) = if primary { (&pair.a, pair.link.first.0) } else { (&pair.b, pair.link.second.0) };
+        let (host, nic) = if primary {
+            (&pair.a, pair.link.first.0)
+        } else {
+            (&pair.b, pair.link.second.0)
+        };
         let run = Run::start(&pair.mounted(), THREADS, seed(name), false);
         run.wait_acknowledged(500, WORK);
         let mark = pair.primary().mark();

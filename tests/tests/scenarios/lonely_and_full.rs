@@ -22,7 +22,11 @@ fn lonely_and_full() {
         for _ in 0..3 {
             pair.lose_secondary();
             // Written over: needs no room.
-            fs::File::options().write(true).open(pair.mounted().join("slot")).and_then(|mut f| f.write_all(b"behind")).expect("write");
+            fs::File::options()
+                .write(true)
+                .open(pair.mounted().join("slot"))
+                .and_then(|mut f| f.write_all(b"behind"))
+                .expect("write");
             pair.secondary_returns();
         }
         pair.finish();

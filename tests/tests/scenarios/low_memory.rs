@@ -20,8 +20,11 @@ impl Group {
     fn new() -> Option<Group> {
         let name = format!("understudy-test-{}", std::process::id());
         let root = Path::new("/sys/fs/cgroup");
-        let (parent, limit) =
-            if root.join("memory").exists() { (root.join("memory"), "memory.limit_in_bytes") } else { (root.into(), "memory.max") };
+        let (parent, limit) = if root.join("memory").exists() {
+            (root.join("memory"), "memory.limit_in_bytes")
+        } else {
+            (root.into(), "memory.max")
+        };
         let group = Group(parent.join(name));
         fs::create_dir(&group.0).ok()?;
         fs::write(group.0.join(limit), BYTES.to_string()).ok()?;
@@ -49,7 +52,14 @@ fn low_memory() {
             // Where control groups cannot be made, a limit on private memory is the next best thing.
             None => vec!["prlimit".into(), format!("--data={BYTES}")],
         };
-        eprintln!("limited by {}", if group.is_some() { "a control group" } else { "prlimit" });
+        eprintln!(
+            "limited by {}",
+            if group.is_some() {
+                "a control group"
+            } else {
+                "prlimit"
+            }
+        );
         pair.start();
         let mark = pair.primary().mark();
         let mut file = File::create(pair.mounted().join("big")).expect("create");
@@ -58,7 +68,11 @@ fn low_memory() {
             file.write_all(&block).expect("write");
         }
         file.sync_all().expect("fsync");
-        assert_eq!(pair.primary().said_since(mark), [], "the pair fell out of sync");
+        assert_eq!(
+            pair.primary().said_since(mark),
+            [],
+            "the pair fell out of sync"
+        );
         drop(file);
         pair.finish();
         drop(group);

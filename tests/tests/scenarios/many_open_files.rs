@@ -15,13 +15,23 @@ fn many_open_files() {
         pair.wrapper = vec!["prlimit".into(), "--nofile=256:256".into()];
         pair.start();
         let path = |n: usize| pair.mounted().join(format!("file{n}"));
-        let open = |n| File::options().read(true).write(true).create_new(true).open(path(n)).expect("open");
+        let open = |n| {
+            File::options()
+                .read(true)
+                .write(true)
+                .create_new(true)
+                .open(path(n))
+                .expect("open")
+        };
         let files: Vec<File> = (0..FILES).map(open).collect();
         for (n, file) in files.iter().enumerate() {
-            file.write_all_at(format!("first {n}").as_bytes(), 0).expect("write");
+            file.write_all_at(format!("first {n}").as_bytes(), 0)
+                .expect("write");
         }
         // Unlinked but open, every other one: they live until they are closed.
-        (0..FILES).step_by(2).for_each(|n| fs::remove_file(path(n)).expect("remove"));
+        (0..FILES)
+            .step_by(2)
+            .for_each(|n| fs::remove_file(path(n)).expect("remove"));
         for (n, file) in files.iter().enumerate() {
             let text = format!("second {n}");
             file.write_all_at(text.as_bytes(), 100).expect("write");

@@ -25,34 +25,75 @@ impl<'a> Database<'a> {
         let places = host.dir.join("mariadb");
         fs::create_dir_all(&places).expect("create");
         host.run([Path::new("chown"), Path::new("mysql:"), &places]);
-        Database { host, data, socket: places.join("socket") }
+        Database {
+            host,
+            data,
+            socket: places.join("socket"),
+        }
     }
 
     fn initialise(&self) {
-        self.host.run([Path::new("chown"), Path::new("mysql:"), self.data]);
+        self.host
+            .run([Path::new("chown"), Path::new("mysql:"), self.data]);
         let mut command = self.host.command("mariadb-install-db");
         command.args(MARIADB_INSTALL);
-        command.arg(format!("--datadir={}", self.data.display())).arg(self.temporary());
+        command
+            .arg(format!("--datadir={}", self.data.display()))
+            .arg(self.temporary());
         let output = command.output().expect("run mariadb-install-db");
-        let text = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
+        let text = String::from_utf8_lossy(&output.stdout).into_owned()
+            + &String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "mariadb-install-db: {text}");
     }
 
     /// Temporary tables are named by process id, which servers in different hosts share: not in one /tmp.
     fn temporary(&self) -> String {
-        format!("--tmpdir={}", self.socket.parent().expect("it lies in a directory").display())
+        format!(
+            "--tmpdir={}",
+            self.socket
+                .parent()
+                .expect("it lies in a directory")
+                .display()
+        )
     }
 
     fn start(&self) -> Child {
-        let log = fs::File::create(self.host.dir.with_extension("mariadb.log")).expect("create the log");
+        let log =
+            fs::File::create(self.host.dir.with_extension("mariadb.log")).expect("create the log");
         let mut command = self.host.command("mariadbd");
-        command.args(["--no-defaults", "--user=mysql", "--skip-networking", "--innodb-buffer-pool-size=64M"]);
-        command.args(["--innodb-flush-log-at-trx-commit=1", "--innodb-log-file-size=32M", "--innodb-flush-method=O_DIRECT"]);
-        command.arg(format!("--datadir={}", self.data.display())).arg(format!("--socket={}", self.socket.display()));
-        command.arg(format!("--pid-file={}", self.socket.with_extension("pid").display())).arg(self.temporary());
-        let server = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().expect("run mariadbd");
+        command.args([
+            "--no-defaults",
+            "--user=mysql",
+            "--skip-networking",
+            "--innodb-buffer-pool-size=64M",
+        ]);
+        command.args([
+            "--innodb-flush-log-at-trx-commit=1",
+            "--innodb-log-file-size=32M",
+            "--innodb-flush-method=O_DIRECT",
+        ]);
+        command
+            .arg(format!("--datadir={}", self.data.display()))
+            .arg(format!("--socket={}", self.socket.display()));
+        command
+            .arg(format!(
+                "--pid-file={}",
+                self.socket.with_extension("pid").display()
+            ))
+            .arg(self.temporary());
+        let server = command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(log)
+            .spawn()
+            .expect("run mariadbd");
         let ready = wait_for(START, || {
-            let answer = self.shell().args(["-e", "SELECT 1"]).stdout(Stdio::null()).stderr(Stdio::null()).status();
+            let answer = self
+                .shell()
+                .args(["-e", "SELECT 1"])
+                .stdout(Stdio::null())
+                .stderr(Stdio::null())
+                .status();
             answer.is_ok_and(|s| s.success()).then_some(())
         });
         assert!(ready.is_some(), "MariaDB did not start");
@@ -67,8 +108,16 @@ impl<'a> Database<'a> {
     }
 
     fn sql(&self, statement: &str) -> String {
-        let output = self.shell().args(["-e", statement]).output().expect("run mariadb");
-        assert!(output.status.success(), "{statement}: {}", String::from_utf8_lossy(&output.stderr));
+        let output = self
+            .shell()
+            .args(["-e", statement])
+            .output()
+            .expect("run mariadb");
+        assert!(
+            output.status.success(),
+            "{statement}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 }
@@ -123,7 +172,9 @@ fn the_proof_works_on_a_plain_directory() {
         let dir = a.dir.join("data");
         fs::create_dir(&dir).expect("create");
         let init = a.first_process();
-        let acknowledged = work(&Database::new(&a, &dir), || tests::hosts::kill(init, rustix::process::Signal::KILL));
+        let acknowledged = work(&Database::new(&a, &dir), || {
+            tests::hosts::kill(init, rustix::process::Signal::KILL)
+        });
         prove(&Database::new(&b, &dir), &acknowledged);
     });
 }

@@ -31,7 +31,10 @@ fn fresh(pair: &Pair, plain: &Path, hand: &Path, n: u32) -> [Side; 2] {
     make(&pair.mounted());
     let on_plain = |program: &Path| Command::new(program);
     let on_mount = |program: &Path| pair.a.command(program);
-    [Side::start(&on_plain, hand, &plain.join(&name)), Side::start(&on_mount, hand, &pair.dir_a.join(&name))]
+    [
+        Side::start(&on_plain, hand, &plain.join(&name)),
+        Side::start(&on_mount, hand, &pair.dir_a.join(&name)),
+    ]
 }
 
 fn readable_hand(lab: &Lab) -> PathBuf {
@@ -52,7 +55,9 @@ impl Space {
     fn fits(self, op: Op) -> Op {
         let punch = (FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE).bits();
         match (self, op) {
-            (Space::Holes, Op::Allocate { slot, mode, .. }) if mode != punch => Op::StatOpen { slot },
+            (Space::Holes, Op::Allocate { slot, mode, .. }) if mode != punch => {
+                Op::StatOpen { slot }
+            }
             (Space::Allocated, Op::Seek { slot, .. }) => Op::StatOpen { slot },
             (_, op) => op,
         }
@@ -84,19 +89,35 @@ fn agree(name: &'static str, space: Space, options: &'static [&str]) {
         let mut rng = Rng::new(seed(name));
         let mut n = 0;
         for _ in 0..RUNS {
-            let ops: Vec<_> = generate(&mut rng, OPERATIONS).into_iter().map(|(user, op)| (user, space.fits(op))).collect();
+            let ops: Vec<_> = generate(&mut rng, OPERATIONS)
+                .into_iter()
+                .map(|(user, op)| (user, space.fits(op)))
+                .collect();
             must_agree(&ops, || {
                 n += 1;
                 fresh(&pair, &plain, &hand, n)
             });
         }
-        let holes = Ignore { holes: space == Space::Allocated, ..Ignore::default() };
+        let holes = Ignore {
+            holes: space == Space::Allocated,
+            ..Ignore::default()
+        };
         pair.must_be_equal_but(&holes);
         // Times of the clock differ between one directory and the other; those that were set are
         // compared as results.
-        let ignore = Ignore { mtime: true, ..holes };
-        let found: Vec<_> = differences(&plain, &pair.mounted(), &ignore).into_iter().filter(|line| !line.starts_with(".:")).collect();
-        assert!(found.is_empty(), "plain directory and mount differ:\n{}", found.join("\n"));
+        let ignore = Ignore {
+            mtime: true,
+            ..holes
+        };
+        let found: Vec<_> = differences(&plain, &pair.mounted(), &ignore)
+            .into_iter()
+            .filter(|line| !line.starts_with(".:"))
+            .collect();
+        assert!(
+            found.is_empty(),
+            "plain directory and mount differ:\n{}",
+            found.join("\n")
+        );
         pair.finish_but(&holes);
     });
 }
@@ -123,7 +144,8 @@ fn refused_writes_to_locked_files() {
     scenario("locked-files", LIMIT, |lab| {
         let pair = Pair::in_sync(lab);
         for flag in [IFlags::IMMUTABLE, IFlags::APPEND] {
-            let file = fs::File::create(pair.mounted().join(format!("file-{}", flag.bits()))).expect("create");
+            let file = fs::File::create(pair.mounted().join(format!("file-{}", flag.bits())))
+                .expect("create");
             file.write_all_at(b"content", 0).expect("write");
             let before = ioctl_getflags(&file).expect("flags");
             ioctl_setflags(&file, before | flag).expect("lock");

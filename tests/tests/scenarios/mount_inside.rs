@@ -11,7 +11,13 @@ fn mount_inside() {
         let pair = Pair::prepare(lab);
         let inside = pair.dir_a.join("inside");
         std::fs::create_dir(&inside).expect("create");
-        pair.a.run([Path::new("mount"), Path::new("-t"), Path::new("tmpfs"), Path::new("x"), &inside]);
+        pair.a.run([
+            Path::new("mount"),
+            Path::new("-t"),
+            Path::new("tmpfs"),
+            Path::new("x"),
+            &inside,
+        ]);
         pair.mount().spawn().must_refuse(&["inside"]);
     });
 }

@@ -27,7 +27,10 @@ struct Writers {
 
 impl Writers {
     fn start(root: &Path) -> Writers {
-        let (stop, done) = (Arc::<AtomicBool>::default(), Arc::<[AtomicU64; WRITERS]>::default());
+        let (stop, done) = (
+            Arc::<AtomicBool>::default(),
+            Arc::<[AtomicU64; WRITERS]>::default(),
+        );
         let write = |number: usize| {
             let (stop, done) = (stop.clone(), done.clone());
             let file = File::create(root.join(format!("large{number}"))).expect("create");
@@ -36,26 +39,40 @@ impl Writers {
                 while !stop.load(SeqCst) {
                     let turn = done[number].load(SeqCst);
                     // In place: the disk has little to do, the connection all of it.
-                    file.write_all_at(&data[..LARGE - turn as usize % 1000], 0).expect("write");
+                    file.write_all_at(&data[..LARGE - turn as usize % 1000], 0)
+                        .expect("write");
                     done[number].fetch_add(1, SeqCst);
                 }
             })
         };
         let threads = (0..WRITERS).map(write).collect();
-        Writers { stop, done, threads }
+        Writers {
+            stop,
+            done,
+            threads,
+        }
     }
 
     /// Waits until each of them has ended two more writes: the second began after this call.
     fn must_go_on(&self) {
         let now = || self.done.each_ref().map(|count| count.load(SeqCst));
         let before = now();
-        let all = || now().iter().zip(before).all(|(now, before)| *now >= before + 2).then_some(());
-        wait_for(PATIENCE, all).unwrap_or_else(|| panic!("a write does not end: {before:?}, then {:?}", now()));
+        let all = || {
+            now()
+                .iter()
+                .zip(before)
+                .all(|(now, before)| *now >= before + 2)
+                .then_some(())
+        };
+        wait_for(PATIENCE, all)
+            .unwrap_or_else(|| panic!("a write does not end: {before:?}, then {:?}", now()));
     }
 
     fn stop(self) {
         self.stop.store(true, SeqCst);
-        self.threads.into_iter().for_each(|thread| thread.join().expect("no write failed"));
+        self.threads
+            .into_iter()
+            .for_each(|thread| thread.join().expect("no write failed"));
     }
 }
 
@@ -89,7 +106,12 @@ fn large_packets_of_a_resync_get_lost() {
         let mut pair = Pair::in_sync(lab);
         fs::write(pair.mounted().join("old"), pattern(48 << 20)).expect("write");
         pair.lose_secondary();
-        File::options().write(true).open(pair.mounted().join("old")).expect("open").write_all_at(b"changed", 9 << 20).expect("write");
+        File::options()
+            .write(true)
+            .open(pair.mounted().join("old"))
+            .expect("open")
+            .write_all_at(b"changed", 9 << 20)
+            .expect("write");
         let writers = Writers::start(&pair.mounted());
         writers.must_go_on();
         for (host, end) in [(&pair.a, pair.link.first), (&pair.b, pair.link.second)] {
@@ -131,15 +153,19 @@ fn a_disk_that_stands_still_in_a_resync() {
     scenario("still-disk-resync", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         fs::write(pair.a.view(&pair.dir_a).join("old"), pattern(48 << 20)).expect("write");
-        pair.secondary = Some(pair.receive().env("UNDERSTUDY_TEST_HANG", "resync-applied:30").spawn());
+        pair.secondary = Some(
+            pair.receive()
+                .env("UNDERSTUDY_TEST_HANG", "resync-applied:30")
+                .spawn(),
+        );
         pair.secondary().wait_ready();
         pair.primary = Some(pair.mount().spawn());
         pair.primary().wait_ready();
         let mark = pair.primary().mark();
         let writers = Writers::start(&pair.mounted());
-        let still =
-            |said: &Said| matches!(said, Said::State { state, reason, .. } if state == "ALONE" && reason.contains("applied nothing"));
-        pair.primary().wait_since(mark, "word of the disk", PATIENCE, still);
+        let still = |said: &Said| matches!(said, Said::State { state, reason, .. } if state == "ALONE" && reason.contains("applied nothing"));
+        pair.primary()
+            .wait_since(mark, "word of the disk", PATIENCE, still);
         writers.must_go_on();
         writers.stop();
     });

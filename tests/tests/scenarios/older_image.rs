@@ -29,8 +29,15 @@ fn change(pair: &Pair, round: u8) {
         fs::write(pair.mounted().join(format!("file{n}")), vec![round; 5000]).expect("write");
     }
     fs::write(pair.mounted().join(format!("round{round}")), "new").expect("write");
-    fs::rename(pair.mounted().join(format!("round{round}")), pair.mounted().join(format!("renamed{round}"))).expect("rename");
-    let _ = fs::remove_file(pair.mounted().join(format!("renamed{}", round.wrapping_sub(1))));
+    fs::rename(
+        pair.mounted().join(format!("round{round}")),
+        pair.mounted().join(format!("renamed{round}")),
+    )
+    .expect("rename");
+    let _ = fs::remove_file(
+        pair.mounted()
+            .join(format!("renamed{}", round.wrapping_sub(1))),
+    );
 }
 
 fn stop_secondary(pair: &mut Pair) {
@@ -111,16 +118,36 @@ fn an_older_copy_does_not_lead() {
         disk.put_back(&pair.b, &image);
 
         let listen = pair.link.first_socket(tests::pair::PORT).to_string();
-        let start = |host, verb, dir: &std::path::Path| tests::engine::Start::new(host, verb, dir).args(["--name", "pair"]);
-        let receive = start(&pair.a, "receive", &pair.dir_a).args(["--listen", &listen]).args([std::path::Path::new("--key"), &pair.key]);
+        let start = |host, verb, dir: &std::path::Path| {
+            tests::engine::Start::new(host, verb, dir).args(["--name", "pair"])
+        };
+        let receive = start(&pair.a, "receive", &pair.dir_a)
+            .args(["--listen", &listen])
+            .args([std::path::Path::new("--key"), &pair.key]);
         let newer = receive.spawn();
         newer.wait_ready();
-        let mut older =
-            start(&pair.b, "mount", &pair.dir_b).args(["--to", &listen]).args([std::path::Path::new("--key"), &pair.key]).spawn();
+        let mut older = start(&pair.b, "mount", &pair.dir_b)
+            .args(["--to", &listen])
+            .args([std::path::Path::new("--key"), &pair.key])
+            .spawn();
         let status = older.wait_exit(PATIENCE);
-        assert_eq!(status.code(), Some(3), "the older copy leads: {:?} {}", older.said_since(0), older.stderr());
+        assert_eq!(
+            status.code(),
+            Some(3),
+            "the older copy leads: {:?} {}",
+            older.said_since(0),
+            older.stderr()
+        );
         assert!(!older.said_since(0).contains(&Said::Ready));
-        assert!(older.stderr().lines().last().is_some_and(|line| line.contains("; ")), "no cure: {}", older.stderr());
+        assert!(
+            older
+                .stderr()
+                .lines()
+                .last()
+                .is_some_and(|line| line.contains("; ")),
+            "no cure: {}",
+            older.stderr()
+        );
         drop((older, newer));
         pair.start();
         pair.finish();

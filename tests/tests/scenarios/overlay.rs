@@ -28,7 +28,14 @@ for n in $(seq 50); do echo "$n" > kept.new; mv kept.new kept; done"#;
 const LOOK: &str = r#"cd "$1/merged"; find . -type f | sort | xargs grep -H ''; find . -printf '%p %y %m %n\n' | grep -v '^\. ' | sort"#;
 
 fn run(host: &Host, words: &str, dir: &Path) -> String {
-    host.run(["sh".as_ref(), "-c".as_ref(), words.as_ref(), "-".as_ref(), host.dir.as_os_str(), dir.as_os_str()])
+    host.run([
+        "sh".as_ref(),
+        "-c".as_ref(),
+        words.as_ref(),
+        "-".as_ref(),
+        host.dir.as_os_str(),
+        dir.as_os_str(),
+    ])
 }
 
 #[test]
@@ -39,7 +46,12 @@ fn an_overlay_lives_in_the_directory() {
         run(&pair.a, WORK, &pair.dir_a);
         let (merged, replica) = (pair.a.dir.join("merged"), pair.dir_b.clone());
         let expected = run(&pair.a, LOOK, &pair.dir_a);
-        assert!(expected.contains("./kept:50") && !expected.contains("removed") && !expected.contains("./renamed"), "{expected}");
+        assert!(
+            expected.contains("./kept:50")
+                && !expected.contains("removed")
+                && !expected.contains("./renamed"),
+            "{expected}"
+        );
         // What a rename left behind alone, a device without a number, is an object like any other.
         let whiteouts = "find \"$2/upper\" -type c -printf '%P %m\n' | sort";
         assert!(run(&pair.a, whiteouts, &pair.dir_a).contains("renamed 0"));

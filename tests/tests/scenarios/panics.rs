@@ -11,7 +11,11 @@ fn must_end(mut engine: Engine) {
     let status = engine.wait_exit(PATIENCE);
     assert_eq!(status.code(), Some(1), "{status}");
     let told = engine.stderr();
-    assert!(told.lines().any(|line| line.starts_with("understudy: a fault of the program")), "{told}");
+    assert!(
+        told.lines()
+            .any(|line| line.starts_with("understudy: a fault of the program")),
+        "{told}"
+    );
 }
 
 #[test]
@@ -19,13 +23,20 @@ fn a_secondary_that_panics_is_gone() {
     scenario("panic-secondary", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         // The end of the resync, the checkpoint after it, and the flush that is asked for below.
-        pair.secondary = Some(pair.receive().env("UNDERSTUDY_TEST_PANIC", "flushed-all:3").spawn());
+        pair.secondary = Some(
+            pair.receive()
+                .env("UNDERSTUDY_TEST_PANIC", "flushed-all:3")
+                .spawn(),
+        );
         pair.secondary().wait_ready();
         pair.primary = Some(pair.mount().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         let mark = pair.primary().mark();
-        let _ = tests::engine::command(&pair.a).args(["sync", "pair", "--timeout", "60s"]).output().expect("run nsenter");
+        let _ = tests::engine::command(&pair.a)
+            .args(["sync", "pair", "--timeout", "60s"])
+            .output()
+            .expect("run nsenter");
         must_end(pair.secondary.take().expect("it was started"));
         pair.wait_alone_since(mark);
         fs::write(pair.mounted().join("file"), "alone").expect("the application goes on");
@@ -44,9 +55,11 @@ fn a_primary_that_panics_is_gone() {
         pair.primary().wait_ready();
         pair.wait_in_sync();
         let mark = pair.secondary().mark();
-        fs::write(pair.mounted().join("file"), "never acknowledged").expect_err("nobody is there to answer");
+        fs::write(pair.mounted().join("file"), "never acknowledged")
+            .expect_err("nobody is there to answer");
         must_end(pair.primary.take().expect("it was started"));
-        pair.secondary().wait_since(mark, "WAIT", PATIENCE, |said| said.is_state("WAIT"));
+        pair.secondary()
+            .wait_since(mark, "WAIT", PATIENCE, |said| said.is_state("WAIT"));
         pair.primary = Some(pair.mount().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();

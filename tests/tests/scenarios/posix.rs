@@ -56,11 +56,28 @@ fn pjdfstest(host: &Host, dir: &Path) {
 fn pjdfstest_at(host: &Host, dir: &Path) {
     let config = host.dir.join("pjdfstest.toml");
     fs::write(&config, PJDFSTEST).expect("write");
-    let output = host.try_run([tool("pjdfstest").as_path(), Path::new("-c"), &config, Path::new("-p"), dir]);
-    let text = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
-    let summary = text.lines().find(|line| line.starts_with("Summary:")).unwrap_or_else(|| panic!("no summary: {text}"));
-    let failed: Vec<_> = text.lines().filter(|line| line.trim_end().ends_with("FAILED")).collect();
-    assert!(output.status.success() && summary.contains(" 0 failed"), "{summary}\n{}\n", failed.join("\n"));
+    let output = host.try_run([
+        tool("pjdfstest").as_path(),
+        Path::new("-c"),
+        &config,
+        Path::new("-p"),
+        dir,
+    ]);
+    let text = String::from_utf8_lossy(&output.stdout).into_owned()
+        + &String::from_utf8_lossy(&output.stderr);
+    let summary = text
+        .lines()
+        .find(|line| line.starts_with("Summary:"))
+        .unwrap_or_else(|| panic!("no summary: {text}"));
+    let failed: Vec<_> = text
+        .lines()
+        .filter(|line| line.trim_end().ends_with("FAILED"))
+        .collect();
+    assert!(
+        output.status.success() && summary.contains(" 0 failed"),
+        "{summary}\n{}\n",
+        failed.join("\n")
+    );
     eprintln!("pjdfstest on {}: {summary}", dir.display());
 }
 
@@ -72,9 +89,15 @@ fn fsx(host: &Host, dir: &Path, seed: u64) {
     let seed = (seed & 0x7fff_ffff).to_string();
     let file = dir.join("fsx-file");
     let mut command = host.command(tool("fsx"));
-    command.args(["-N", "10000", "-S", &seed, "-f"]).arg(config).arg("-P").arg(&artifacts).arg(file);
+    command
+        .args(["-N", "10000", "-S", &seed, "-f"])
+        .arg(config)
+        .arg("-P")
+        .arg(&artifacts)
+        .arg(file);
     let output = command.output().expect("run fsx");
-    let log = String::from_utf8_lossy(&output.stderr).into_owned() + &String::from_utf8_lossy(&output.stdout);
+    let log = String::from_utf8_lossy(&output.stderr).into_owned()
+        + &String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "fsx -S {seed}: {log}");
 }
 

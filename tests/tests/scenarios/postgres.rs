@@ -27,21 +27,39 @@ impl<'a> Database<'a> {
         let socket = host.dir.join("socket");
         fs::create_dir_all(&socket).expect("create");
         host.run([Path::new("chown"), Path::new("postgres:"), &socket]);
-        Database { host, data, socket, server: None }
+        Database {
+            host,
+            data,
+            socket,
+            server: None,
+        }
     }
 
     fn command(&self, name: &str) -> Command {
         let mut command = self.host.command("setpriv");
         command.args(AS_POSTGRES).arg(postgresql_program(name));
-        command.env("PGHOST", &self.socket).env("PGUSER", "postgres").env("PGDATABASE", "postgres").env("LC_ALL", "C");
+        command
+            .env("PGHOST", &self.socket)
+            .env("PGUSER", "postgres")
+            .env("PGDATABASE", "postgres")
+            .env("LC_ALL", "C");
         command.current_dir("/");
         command
     }
 
     fn must(&self, name: &str, words: &[&str]) -> String {
-        let output = self.command(name).args(words).stdin(Stdio::null()).output().expect("run");
+        let output = self
+            .command(name)
+            .args(words)
+            .stdin(Stdio::null())
+            .output()
+            .expect("run");
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(output.status.success(), "{name} {words:?}: {text}{}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "{name} {words:?}: {text}{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         text
     }
 
@@ -50,13 +68,35 @@ impl<'a> Database<'a> {
     }
 
     fn start(&mut self) {
-        let log = fs::File::create(self.host.dir.with_extension("postgres.log")).expect("create the log");
+        let log =
+            fs::File::create(self.host.dir.with_extension("postgres.log")).expect("create the log");
         let socket = format!("unix_socket_directories={}", self.socket.display());
         let mut command = self.command("postgres");
-        command.args(["-D", self.path(), "-c", "listen_addresses=", "-c", &socket, "-c", "shared_buffers=32MB"]);
+        command.args([
+            "-D",
+            self.path(),
+            "-c",
+            "listen_addresses=",
+            "-c",
+            &socket,
+            "-c",
+            "shared_buffers=32MB",
+        ]);
         command.args(["-c", "max_wal_size=64MB", "-c", "checkpoint_timeout=30s"]);
-        self.server = Some(command.stdin(Stdio::null()).stderr(log).spawn().expect("run postgres"));
-        let ready = wait_for(START, || self.command("pg_isready").arg("-q").status().is_ok_and(|s| s.success()).then_some(()));
+        self.server = Some(
+            command
+                .stdin(Stdio::null())
+                .stderr(log)
+                .spawn()
+                .expect("run postgres"),
+        );
+        let ready = wait_for(START, || {
+            self.command("pg_isready")
+                .arg("-q")
+                .status()
+                .is_ok_and(|s| s.success())
+                .then_some(())
+        });
         assert!(ready.is_some(), "PostgreSQL did not start");
     }
 
@@ -74,7 +114,17 @@ fn initialise(host: &Host, dir: &Path) {
     host.run([Path::new("chown"), Path::new("postgres:"), dir]);
     host.run([Path::new("chmod"), Path::new("700"), dir]);
     let database = Database::new(host, dir);
-    database.must("initdb", &["-D", database.path(), "--data-checksums", "-A", "trust", "--no-instructions"]);
+    database.must(
+        "initdb",
+        &[
+            "-D",
+            database.path(),
+            "--data-checksums",
+            "-A",
+            "trust",
+            "--no-instructions",
+        ],
+    );
 }
 
 /// Loads, works until some transactions are acknowledged, then cuts the power by `cut`.
@@ -83,7 +133,11 @@ fn work(mut database: Database<'_>, cut: impl FnOnce()) -> Vec<u32> {
     database.sql(TABLE);
     database.must("pgbench", &["-i", "-q", "-s", "2"]);
     let mut load = database.command("pgbench");
-    let load = load.args(["-n", "-c", "4", "-T", "120"]).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+    let load = load
+        .args(["-n", "-c", "4", "-T", "120"])
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn();
     let mut load = load.expect("run pgbench");
     let shell = || {
         let mut shell = database.command("psql");
@@ -101,7 +155,10 @@ fn work(mut database: Database<'_>, cut: impl FnOnce()) -> Vec<u32> {
 fn prove(mut database: Database<'_>, acknowledged: &[u32]) {
     database.start();
     must_hold(&database.sql(COUNT), acknowledged);
-    database.must("pg_amcheck", &["--all", "--install-missing", "--heapallindexed"]);
+    database.must(
+        "pg_amcheck",
+        &["--all", "--install-missing", "--heapallindexed"],
+    );
     database.stop();
     database.must("pg_checksums", &["--check", "-D", database.path()]);
 }
@@ -129,7 +186,9 @@ fn the_proof_works_on_a_plain_directory() {
         fs::create_dir(&dir).expect("create");
         initialise(&a, &dir);
         let init = a.first_process();
-        let acknowledged = work(Database::new(&a, &dir), || tests::hosts::kill(init, rustix::process::Signal::KILL));
+        let acknowledged = work(Database::new(&a, &dir), || {
+            tests::hosts::kill(init, rustix::process::Signal::KILL)
+        });
         prove(Database::new(&b, &dir), &acknowledged);
     });
 }

@@ -42,7 +42,10 @@ fn a_cut_at_any_moment_loses_nothing() {
             let verdict = check_final(&notes, &read_all(&pair.replica(), THREADS));
             verdict.must_be_clean();
             pair.secondary.take().expect("runs").stop();
-            eprintln!("round {round}: {} acknowledged, none lost", verdict.acknowledged);
+            eprintln!(
+                "round {round}: {} acknowledged, none lost",
+                verdict.acknowledged
+            );
             lab.clear();
         }
     });

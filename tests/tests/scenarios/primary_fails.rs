@@ -19,18 +19,32 @@ fn primary_fails() {
         pair.start();
         fs::write(pair.mounted().join("file"), "acknowledged").expect("write");
         pair.sync();
-        pair.a.run([Path::new("mount"), Path::new("-o"), Path::new("remount,abort"), &disk]);
+        pair.a.run([
+            Path::new("mount"),
+            Path::new("-o"),
+            Path::new("remount,abort"),
+            &disk,
+        ]);
         let error = fs::write(pair.mounted().join("new"), "x").expect_err("the disk is read-only");
-        assert!(matches!(error.kind(), ErrorKind::ReadOnlyFilesystem) || error.raw_os_error() == Some(5), "{error}");
+        assert!(
+            matches!(error.kind(), ErrorKind::ReadOnlyFilesystem)
+                || error.raw_os_error() == Some(5),
+            "{error}"
+        );
 
-        let file = fs::File::options().write(true).open(pair.mounted().join("file"));
+        let file = fs::File::options()
+            .write(true)
+            .open(pair.mounted().join("file"));
         pair.secondary.take().expect("runs").kill();
         let mut primary = pair.primary.take().expect("runs");
         let written = file.and_then(|mut file| file.write_all(b"while alone"));
         assert!(written.is_err(), "acknowledged what is nowhere recorded");
         let status = primary.wait_exit(PATIENCE);
         assert_eq!(status.code(), Some(1), "{status}: {}", primary.stderr());
-        assert_eq!(fs::read_to_string(pair.replica().join("file")).expect("the replica"), "acknowledged");
+        assert_eq!(
+            fs::read_to_string(pair.replica().join("file")).expect("the replica"),
+            "acknowledged"
+        );
     });
 }
 
@@ -40,8 +54,23 @@ fn its_connection_is_aborted() {
     scenario("aborted", LIMIT, |lab| {
         let pair = Pair::in_sync(lab);
         let abort = "mount -t fusectl none /mnt && echo 1 > /mnt/$(stat -c %Ld \"$1\")/abort";
-        pair.a.run(["sh", "-c", abort, "-", pair.dir_a.to_str().expect("a plain path")]);
-        let told = || pair.primary().stderr().contains("connection to this engine was ended").then_some(());
-        assert!(tests::engine::wait_for(crate::WORK, told).is_some(), "{}", pair.primary().stderr());
+        pair.a.run([
+            "sh",
+            "-c",
+            abort,
+            "-",
+            pair.dir_a.to_str().expect("a plain path"),
+        ]);
+        let told = || {
+            pair.primary()
+                .stderr()
+                .contains("connection to this engine was ended")
+                .then_some(())
+        };
+        assert!(
+            tests::engine::wait_for(crate::WORK, told).is_some(),
+            "{}",
+            pair.primary().stderr()
+        );
     });
 }

@@ -50,10 +50,15 @@ fn prepare(lab: &Arc<Lab>, kind: &str) -> (Pair, Disk) {
 /// Everything that a resync has to do something about.
 fn change(root: &Path) {
     for n in 0..FILES {
-        let file = fs::File::options().write(true).open(root.join(format!("large/{n}"))).expect("open");
+        let file = fs::File::options()
+            .write(true)
+            .open(root.join(format!("large/{n}")))
+            .expect("open");
         use std::os::unix::fs::FileExt;
-        file.write_all_at(&vec![n as u8 ^ 0x5a; SIZE / 2], SIZE as u64 / 4).expect("write");
-        file.set_len(SIZE as u64 - 5000 * n as u64).expect("truncate");
+        file.write_all_at(&vec![n as u8 ^ 0x5a; SIZE / 2], SIZE as u64 / 4)
+            .expect("write");
+        file.set_len(SIZE as u64 - 5000 * n as u64)
+            .expect("truncate");
     }
     for n in 0..5 {
         fs::remove_file(root.join(format!("large/deep/{n}"))).expect("remove");
@@ -65,14 +70,21 @@ fn change(root: &Path) {
     fs::write(root.join("large/deep/8/in it"), "new").expect("write");
     fs::rename(root.join("large/deep/9"), root.join("large/deep/8/9")).expect("rename");
     fs::hard_link(root.join("large/deep/10"), root.join("another name")).expect("link");
-    fs::set_permissions(root.join("large/deep/11"), fs::Permissions::from_mode(0o600)).expect("chmod");
+    fs::set_permissions(
+        root.join("large/deep/11"),
+        fs::Permissions::from_mode(0o600),
+    )
+    .expect("chmod");
     fs::rename(root.join("large/deep"), root.join("elsewhere")).expect("rename");
     symlink("elsewhere", root.join("large/deep")).expect("symlink");
 }
 
 /// What the secondary says of the state that it keeps.
 fn kept(pair: &Pair) -> Value {
-    let output = command(&pair.b).args(["kept", "pair", "--json"]).output().expect("run nsenter");
+    let output = command(&pair.b)
+        .args(["kept", "pair", "--json"])
+        .output()
+        .expect("run nsenter");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let value: Value = serde_json::from_str(&text).unwrap_or_default();
     value["consistent"][0].clone()
@@ -83,14 +95,27 @@ fn cut_off(pair: &mut Pair) {
     pair.secondary = Some(pair.receive().spawn());
     pair.secondary().wait_ready();
     pair.primary = Some(pair.mount().args(["--resync-max-rate", "1MiB/s"]).spawn());
-    let caught = wait_for(PATIENCE, || kept(pair)["bytes"].as_u64().filter(|bytes| *bytes > 2 << 20));
-    assert!(caught.is_some(), "nothing is kept: {}; {}", kept(pair), pair.secondary().stderr());
+    let caught = wait_for(PATIENCE, || {
+        kept(pair)["bytes"]
+            .as_u64()
+            .filter(|bytes| *bytes > 2 << 20)
+    });
+    assert!(
+        caught.is_some(),
+        "nothing is kept: {}; {}",
+        kept(pair),
+        pair.secondary().stderr()
+    );
     pair.primary.take().expect("runs").kill();
     pair.secondary().wait_state("WAIT", "inconsistent");
 }
 
 fn put_back(pair: &Pair, arguments: &[&str]) -> std::process::Output {
-    command(&pair.b).args(["kept", "pair", "restore"]).args(arguments).output().expect("run nsenter")
+    command(&pair.b)
+        .args(["kept", "pair", "restore"])
+        .args(arguments)
+        .output()
+        .expect("run nsenter")
 }
 
 fn the_primary_is_gone_for_good(name: &'static str, kind: &'static str, meanwhile: Meanwhile) {
@@ -120,25 +145,51 @@ fn the_primary_is_gone_for_good(name: &'static str, kind: &'static str, meanwhil
                 let image = disk.image(&pair.b);
                 pair.secondary.take().expect("runs").kill();
                 disk.boot(&pair.b, image);
-                pair.secondary = Some(pair.receive().env("UNDERSTUDY_TEST_BOOT_ID", "another").spawn());
+                pair.secondary = Some(
+                    pair.receive()
+                        .env("UNDERSTUDY_TEST_BOOT_ID", "another")
+                        .spawn(),
+                );
                 pair.secondary().wait_ready();
             }
         }
         let asked = put_back(&pair, &["--dry-run"]);
-        assert!(asked.status.success(), "{}", String::from_utf8_lossy(&asked.stderr));
+        assert!(
+            asked.status.success(),
+            "{}",
+            String::from_utf8_lossy(&asked.stderr)
+        );
         let done = put_back(&pair, &[]);
-        assert!(done.status.success(), "{}; {}", String::from_utf8_lossy(&done.stderr), pair.secondary().stderr());
+        assert!(
+            done.status.success(),
+            "{}; {}",
+            String::from_utf8_lossy(&done.stderr),
+            pair.secondary().stderr()
+        );
         pair.secondary().wait_state("WAIT", "outdated");
         let found = differences(&before(&pair), &pair.replica(), &Ignore::default());
-        assert!(found.is_empty(), "what was put back is not what it was:\n{}", found.join("\n"));
+        assert!(
+            found.is_empty(),
+            "what was put back is not what it was:\n{}",
+            found.join("\n")
+        );
         // Nothing is left to put back, and that is said.
         let again = put_back(&pair, &[]);
-        assert_eq!(again.status.code(), Some(3), "{}", String::from_utf8_lossy(&again.stderr));
+        assert_eq!(
+            again.status.code(),
+            Some(3),
+            "{}",
+            String::from_utf8_lossy(&again.stderr)
+        );
 
         pair.primary = Some(pair.mount().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        assert!(kept(&pair).is_null(), "the old state is kept although both are equal: {}", kept(&pair));
+        assert!(
+            kept(&pair).is_null(),
+            "the old state is kept although both are equal: {}",
+            kept(&pair)
+        );
         pair.finish();
     });
 }
@@ -181,7 +232,10 @@ fn without_room_the_resync_goes_on() {
         pair.secondary().wait_ready();
         pair.wait_in_sync();
         let log = pair.secondary().stderr();
-        assert!(log.contains("the last consistent state is not kept any more"), "{log}");
+        assert!(
+            log.contains("the last consistent state is not kept any more"),
+            "{log}"
+        );
         pair.finish();
     });
 }

@@ -15,22 +15,37 @@ use tests::tree::{Ignore, differences};
 const LIMIT: Duration = Duration::from_secs(120);
 
 fn release(host: &Host, words: &[&str]) -> Output {
-    command(host).arg("release").args(words).output().expect("run nsenter")
+    command(host)
+        .arg("release")
+        .args(words)
+        .output()
+        .expect("run nsenter")
 }
 
 #[track_caller]
 fn refused(output: &Output, why: &str) {
     let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(3) && said.contains(why), "{:?}: {said}", output.status);
+    assert!(
+        output.status.code() == Some(3) && said.contains(why),
+        "{:?}: {said}",
+        output.status
+    );
 }
 
 fn released(host: &Host, words: &[&str], root: &Path, says: &str) {
     let output = release(host, words);
     let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && said.contains(says), "{said}{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success() && said.contains(says),
+        "{said}{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     assert!(!root.join(".understudy").exists());
     fs::write(root.join("written without us"), "x").expect("it can be written to");
-    assert!(release(host, &[]).stdout.is_empty(), "there is nothing more to release");
+    assert!(
+        release(host, &[]).stdout.is_empty(),
+        "there is nothing more to release"
+    );
 }
 
 #[test]
@@ -49,7 +64,10 @@ fn a_released_directory_is_a_plain_one() {
         fs::write(kept.join("manifest.json"), "{}").expect("write");
         refused(&release(&pair.b, &[]), "--accept kept");
         // It advised a command that released every module of the node.
-        refused(&release(&pair.b, &["pair"]), "`understudy release pair --accept kept`");
+        refused(
+            &release(&pair.b, &["pair"]),
+            "`understudy release pair --accept kept`",
+        );
         assert!(kept.exists());
         released(&pair.b, &["pair", "--accept", "kept"], &b, "older");
         pair.primary.take().expect("it runs").stop();

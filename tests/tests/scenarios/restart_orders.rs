@@ -12,7 +12,10 @@ use tests::pair::Pair;
 const LIMIT: Duration = Duration::from_secs(240);
 
 fn stop(pair: &mut Pair, primary_first: bool, kill: bool) {
-    let (mut primary, mut secondary) = (pair.primary.take().expect("runs"), pair.secondary.take().expect("runs"));
+    let (mut primary, mut secondary) = (
+        pair.primary.take().expect("runs"),
+        pair.secondary.take().expect("runs"),
+    );
     let end = |engine: &mut tests::engine::Engine| if kill { engine.kill() } else { engine.stop() };
     if primary_first {
         end(&mut primary);
@@ -20,8 +23,14 @@ fn stop(pair: &mut Pair, primary_first: bool, kill: bool) {
     } else {
         let mark = primary.mark();
         end(&mut secondary);
-        primary.wait_since(mark, "ALONE", tests::engine::PATIENCE, |said| said.is_state("ALONE"));
-        fs::write(pair.mounted().join("alone"), format!("{primary_first} {kill}")).expect("write alone");
+        primary.wait_since(mark, "ALONE", tests::engine::PATIENCE, |said| {
+            said.is_state("ALONE")
+        });
+        fs::write(
+            pair.mounted().join("alone"),
+            format!("{primary_first} {kill}"),
+        )
+        .expect("write alone");
         end(&mut primary);
     }
 }
@@ -29,7 +38,10 @@ fn stop(pair: &mut Pair, primary_first: bool, kill: bool) {
 fn start(pair: &mut Pair, primary_first: bool) {
     if primary_first {
         pair.primary = Some(pair.mount().spawn());
-        pair.primary().wait_since(0, "WAIT", tests::engine::PATIENCE, |said| said.is_state("WAIT"));
+        pair.primary()
+            .wait_since(0, "WAIT", tests::engine::PATIENCE, |said| {
+                said.is_state("WAIT")
+            });
         pair.secondary = Some(pair.receive().spawn());
     } else {
         pair.secondary = Some(pair.receive().spawn());
@@ -43,8 +55,12 @@ fn start(pair: &mut Pair, primary_first: bool) {
 
 /// Of everything in the mounted directory, as applications see them.
 fn inode_numbers(pair: &Pair) -> BTreeMap<OsString, u64> {
-    let entries = fs::read_dir(pair.mounted()).expect("list").map(|entry| entry.expect("list"));
-    entries.map(|entry| (entry.file_name(), entry.metadata().expect("stat").ino())).collect()
+    let entries = fs::read_dir(pair.mounted())
+        .expect("list")
+        .map(|entry| entry.expect("list"));
+    entries
+        .map(|entry| (entry.file_name(), entry.metadata().expect("stat").ino()))
+        .collect()
 }
 
 #[test]
@@ -52,8 +68,13 @@ fn restart_orders() {
     scenario("restart-orders", LIMIT, |lab| {
         let mut pair = Pair::in_sync(lab);
         for round in 0..8 {
-            let [stop_primary_first, start_primary_first, kill] = [1, 2, 4].map(|bit| round & bit != 0);
-            fs::write(pair.mounted().join(format!("round{round}")), vec![round; 100_000]).expect("write");
+            let [stop_primary_first, start_primary_first, kill] =
+                [1, 2, 4].map(|bit| round & bit != 0);
+            fs::write(
+                pair.mounted().join(format!("round{round}")),
+                vec![round; 100_000],
+            )
+            .expect("write");
             fs::write(pair.mounted().join("same"), vec![round; 3000]).expect("write");
             let numbers = inode_numbers(&pair);
             stop(&mut pair, stop_primary_first, kill);
@@ -61,7 +82,9 @@ fn restart_orders() {
             eprintln!("round {round}: in sync");
             if !kill {
                 let after = inode_numbers(&pair);
-                let kept = numbers.iter().all(|(name, number)| after.get(name) == Some(number));
+                let kept = numbers
+                    .iter()
+                    .all(|(name, number)| after.get(name) == Some(number));
                 assert!(kept, "inode numbers changed:\n{numbers:?}\n{after:?}");
             }
             pair.must_be_equal();

@@ -13,13 +13,27 @@ use tests::pair::Pair;
 fn a_hole_takes_the_place_of_zeros() {
     scenario("resync-holes", LIMIT, |lab| {
         let mut pair = Pair::in_sync(lab);
-        let file = OpenOptions::new().write(true).create_new(true).open(pair.mounted().join("file")).expect("create");
+        let file = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .open(pair.mounted().join("file"))
+            .expect("create");
         file.write_all_at(&vec![0; 12 << 20], 0).expect("write");
         pair.must_be_equal();
         // The second hole begins and ends within blocks, and crosses the border of an extent.
-        for (offset, length) in [(128 << 10, 256 << 10), ((4 << 20) - 100_000, 1 << 20), (9 << 20, 2 << 20)] {
+        for (offset, length) in [
+            (128 << 10, 256 << 10),
+            ((4 << 20) - 100_000, 1 << 20),
+            (9 << 20, 2 << 20),
+        ] {
             pair.lose_secondary();
-            fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, length).expect("punch");
+            fallocate(
+                &file,
+                FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
+                offset,
+                length,
+            )
+            .expect("punch");
             pair.secondary_returns();
             pair.must_be_equal();
         }

@@ -15,8 +15,20 @@ const RESYNC: Duration = Duration::from_secs(150);
 /// Small resyncs.
 const ROUNDS: u64 = 6;
 const THREADS: usize = 4;
-const SHAPE: Shape = Shape { outer: 20, inner: 10, files: 100, big: 1 << 30, allocate: false };
-const SMALL: Shape = Shape { outer: 8, inner: 5, files: 30, big: 64 << 20, allocate: false };
+const SHAPE: Shape = Shape {
+    outer: 20,
+    inner: 10,
+    files: 100,
+    big: 1 << 30,
+    allocate: false,
+};
+const SMALL: Shape = Shape {
+    outer: 8,
+    inner: 5,
+    files: 30,
+    big: 64 << 20,
+    allocate: false,
+};
 
 fn begin(pair: &mut Pair, shape: Shape, seed: u64, options: &[&str]) -> Storm {
     grow(&pair.dir_a, shape, seed);
@@ -30,15 +42,31 @@ fn begin(pair: &mut Pair, shape: Shape, seed: u64, options: &[&str]) -> Storm {
 
 fn end(pair: Pair, storm: Storm, shape: Shape) {
     let lost = |said: &Said| matches!(said, Said::State { state, reason_code, .. } if state == "ALONE" && reason_code != "resync");
-    let said = pair.primary().wait_since(0, "PRIM", RESYNC, |said| said.is_state("PRIM") || lost(said));
-    assert!(!lost(&said), "the first session did not last: {said:?}; {}", pair.secondary().stderr());
+    let said = pair.primary().wait_since(0, "PRIM", RESYNC, |said| {
+        said.is_state("PRIM") || lost(said)
+    });
+    assert!(
+        !lost(&said),
+        "the first session did not last: {said:?}; {}",
+        pair.secondary().stderr()
+    );
     // Live operations on what the resync left go wrong soon if they go wrong.
     storm.wait_done(storm.done() + 1000, RESYNC);
     storm.stop();
     let said = pair.primary().said_since(0);
-    let prim = said.iter().position(|said| said.is_state("PRIM")).expect("waited for");
-    assert!(!said[prim..].iter().any(|said| said.is_state("ALONE")), "the mirror broke: {said:?}; {}", pair.secondary().stderr());
-    pair.finish_but(&Ignore { holes: shape.allocate, ..Ignore::default() });
+    let prim = said
+        .iter()
+        .position(|said| said.is_state("PRIM"))
+        .expect("waited for");
+    assert!(
+        !said[prim..].iter().any(|said| said.is_state("ALONE")),
+        "the mirror broke: {said:?}; {}",
+        pair.secondary().stderr()
+    );
+    pair.finish_but(&Ignore {
+        holes: shape.allocate,
+        ..Ignore::default()
+    });
 }
 
 #[test]
@@ -55,10 +83,16 @@ fn many_small_resyncs_beneath_a_storm() {
     scenario("resync-small", LIMIT, |lab| {
         let mut rng = Rng::new(seed("resync-small"));
         for round in 0..ROUNDS {
-            let (seed, options) = (rng.number(), &["--ack", ["memory", "fsync", "disk"][round as usize % 3]][..]);
+            let (seed, options) = (
+                rng.number(),
+                &["--ack", ["memory", "fsync", "disk"][round as usize % 3]][..],
+            );
             eprintln!("round {round}: seed {seed}");
             let mut pair = Pair::prepare(lab);
-            let shape = Shape { allocate: round % 2 == 1, ..SMALL };
+            let shape = Shape {
+                allocate: round % 2 == 1,
+                ..SMALL
+            };
             let storm = begin(&mut pair, shape, seed, options);
             end(pair, storm, shape);
             lab.clear();
@@ -79,12 +113,17 @@ fn a_receiver_that_dies_in_the_middle() {
             pair.secondary.take().expect("runs").kill();
             pair.secondary = Some(pair.receive().spawn());
             pair.secondary().wait_ready();
-            pair.primary().wait_since(mark, "a new session", RESYNC, |said| said.is_state("ALONE"));
+            pair.primary()
+                .wait_since(mark, "a new session", RESYNC, |said| said.is_state("ALONE"));
         }
         let mark = pair.primary().mark();
         let said = pair.primary().said_since(0);
-        if !said[mark.saturating_sub(1)..].iter().any(|said| said.is_state("PRIM")) {
-            pair.primary().wait_since(mark, "PRIM", RESYNC, |said| said.is_state("PRIM"));
+        if !said[mark.saturating_sub(1)..]
+            .iter()
+            .any(|said| said.is_state("PRIM"))
+        {
+            pair.primary()
+                .wait_since(mark, "PRIM", RESYNC, |said| said.is_state("PRIM"));
         }
         storm.wait_done(storm.done() + 1000, RESYNC);
         storm.stop();

@@ -23,14 +23,19 @@ fn a_resync_keeps_to_its_rate() {
         pair.secondary = Some(pair.receive().spawn());
         pair.secondary().wait_ready();
         pair.primary = Some(pair.mount().args(["--resync-max-rate", "2MiB/s"]).spawn());
-        pair.primary().wait_since(0, "the resync", LIMIT, |said| said.is_state("ALONE"));
+        pair.primary()
+            .wait_since(0, "the resync", LIMIT, |said| said.is_state("ALONE"));
         let began = Instant::now();
         pair.primary().wait_ready();
         let run = Run::start(&pair.mounted(), THREADS, seed("resync-rate"), true);
         run.wait_acknowledged(50, LIMIT);
         let waiting = |said: &Said| matches!(said, Said::State { state, .. } if state == "PRIM");
         pair.primary().wait_since(0, "PRIM", LIMIT, waiting);
-        assert!(began.elapsed() >= AT_LEAST, "{SIZE} bytes took only {:?}", began.elapsed());
+        assert!(
+            began.elapsed() >= AT_LEAST,
+            "{SIZE} bytes took only {:?}",
+            began.elapsed()
+        );
         run.stop();
         pair.finish();
     });

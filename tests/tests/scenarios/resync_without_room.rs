@@ -32,18 +32,24 @@ fn resync_without_room() {
         fs::write(pair.mounted().join("kept"), "in sync").expect("write");
         pair.lose_secondary();
         for n in 0..8 {
-            fs::write(pair.mounted().join(format!("big{n}")), vec![n; 16 << 20]).expect("the primary has room");
+            fs::write(pair.mounted().join(format!("big{n}")), vec![n; 16 << 20])
+                .expect("the primary has room");
         }
         let mark = pair.primary().mark();
         pair.secondary = Some(pair.receive().spawn());
         pair.secondary().wait_ready();
-        pair.primary().wait_since(mark, "a word about the room", PATIENCE, tells);
-        pair.secondary().wait_since(0, "a word about the room", PATIENCE, tells);
+        pair.primary()
+            .wait_since(mark, "a word about the room", PATIENCE, tells);
+        pair.secondary()
+            .wait_since(0, "a word about the room", PATIENCE, tells);
         fs::write(pair.mounted().join("meanwhile"), "the application goes on").expect("write");
 
         // Nothing in between is taken for the whole: the replica does not lead.
         let said = pair.secondary().said_since(0);
-        assert!(!said.iter().any(|said| matches!(said, Said::State { data, .. } if data == "uptodate") && said.is_state("SECOND")));
+        assert!(!said.iter().any(
+            |said| matches!(said, Said::State { data, .. } if data == "uptodate")
+                && said.is_state("SECOND")
+        ));
         for n in 2..8 {
             fs::remove_file(pair.mounted().join(format!("big{n}"))).expect("remove");
         }
@@ -61,15 +67,24 @@ fn what_is_gone_on_the_primary_makes_the_room() {
         let mut pair = Pair::on(lab, a, b, dir_a, disk.join("data"));
         pair.start();
         let root = pair.mounted();
-        ["many", "moved/below", "later"].iter().for_each(|dir| fs::create_dir_all(root.join(dir)).expect("create"));
+        ["many", "moved/below", "later"]
+            .iter()
+            .for_each(|dir| fs::create_dir_all(root.join(dir)).expect("create"));
         let many = || (0..3000).map(|number| root.join(format!("many/{number}")));
         many().for_each(|file| fs::write(file, "").expect("write"));
-        fs::write(root.join("moved/below/file"), "set aside, removed for room, and needed after all").expect("write");
+        fs::write(
+            root.join("moved/below/file"),
+            "set aside, removed for room, and needed after all",
+        )
+        .expect("write");
         let mark = pair.primary().mark();
         fs::write(root.join("big"), vec![7; 128 << 20]).expect("the primary has room");
-        pair.primary().wait_since(mark, "a word about the room", PATIENCE, tells);
+        pair.primary()
+            .wait_since(mark, "a word about the room", PATIENCE, tells);
         pair.secondary.take().expect("it runs").stop();
-        many().chain([root.join("big")]).for_each(|file| fs::remove_file(file).expect("remove"));
+        many()
+            .chain([root.join("big")])
+            .for_each(|file| fs::remove_file(file).expect("remove"));
         fs::rename(root.join("moved"), root.join("later/moved")).expect("rename");
         fill(&pair, &disk);
         pair.secondary_returns();
@@ -87,13 +102,19 @@ fn directories_are_to_be_made_before_the_surplus_is_met() {
         pair.start();
         let root = pair.mounted();
         fs::create_dir_all(root.join("far/below")).expect("create");
-        fs::write(root.join("far/moved"), "taken for surplus, and needed after all").expect("write");
+        fs::write(
+            root.join("far/moved"),
+            "taken for surplus, and needed after all",
+        )
+        .expect("write");
         let mark = pair.primary().mark();
         fs::write(root.join("far/below/big"), vec![7; 128 << 20]).expect("the primary has room");
-        pair.primary().wait_since(mark, "a word about the room", PATIENCE, tells);
+        pair.primary()
+            .wait_since(mark, "a word about the room", PATIENCE, tells);
         pair.secondary.take().expect("it runs").stop();
         fs::remove_file(root.join("far/below/big")).expect("remove");
-        (0..600).for_each(|number| fs::create_dir(root.join(format!("new{number}"))).expect("create"));
+        (0..600)
+            .for_each(|number| fs::create_dir(root.join(format!("new{number}"))).expect("create"));
         fs::rename(root.join("far/moved"), root.join("new0/moved")).expect("rename");
         fill(&pair, &disk);
         pair.secondary_returns();

@@ -14,8 +14,15 @@ fn a_primary_that_dies_between_its_two_connections_compares_what_changed() {
         let mut pair = Pair::in_sync(lab);
         fs::write(pair.mounted().join("file"), "content").expect("write");
         pair.primary.take().expect("it runs").kill();
-        pair.primary = Some(pair.mount().env("UNDERSTUDY_TEST_FAIL", "session-noted:1").spawn());
-        pair.primary.as_mut().expect("it was started").wait_exit(PATIENCE);
+        pair.primary = Some(
+            pair.mount()
+                .env("UNDERSTUDY_TEST_FAIL", "session-noted:1")
+                .spawn(),
+        );
+        pair.primary
+            .as_mut()
+            .expect("it was started")
+            .wait_exit(PATIENCE);
         pair.primary = Some(pair.mount().spawn());
         pair.primary().wait_ready();
         pair.primary().wait_since(

@@ -16,7 +16,8 @@ fn sigstop_primary() {
         run.wait_acknowledged(500, WORK);
         let mark = pair.secondary().mark();
         pair.primary().freeze();
-        pair.secondary().wait_since(mark, "WAIT", PATIENCE, |said| said.is_state("WAIT"));
+        pair.secondary()
+            .wait_since(mark, "WAIT", PATIENCE, |said| said.is_state("WAIT"));
         pair.primary().thaw();
         pair.wait_in_sync();
         run.wait_acknowledged(run.acknowledged() + 500, WORK);

@@ -17,7 +17,11 @@ fn sigstop_secondary() {
         pair.secondary().freeze();
         pair.wait_alone_since(mark);
         // One second of silence by default; the rest is for a busy machine.
-        assert!(start.elapsed() < Duration::from_secs(4), "noticed after {:?}", start.elapsed());
+        assert!(
+            start.elapsed() < Duration::from_secs(4),
+            "noticed after {:?}",
+            start.elapsed()
+        );
         run.wait_acknowledged(run.acknowledged() + 500, WORK);
         pair.secondary().thaw();
         pair.wait_in_sync();

@@ -12,7 +12,11 @@ use tests::pair::Pair;
 fn slow_fsync_secondary() {
     scenario("slow-fsync", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
-        pair.secondary = Some(pair.receive().env("UNDERSTUDY_TEST_FSYNC_DELAY", "5s").spawn());
+        pair.secondary = Some(
+            pair.receive()
+                .env("UNDERSTUDY_TEST_FSYNC_DELAY", "5s")
+                .spawn(),
+        );
         pair.secondary().wait_ready();
         pair.primary = Some(pair.mount().spawn());
         pair.primary().wait_ready();
@@ -30,10 +34,20 @@ fn slow_fsync_secondary() {
         });
         file.sync_all().expect("fsync");
         let took = start.elapsed();
-        assert!(took >= Duration::from_secs(5), "fsync did not wait for the secondary's disk: {took:?}");
+        assert!(
+            took >= Duration::from_secs(5),
+            "fsync did not wait for the secondary's disk: {took:?}"
+        );
         let beside = writer.join().expect("no panic");
-        assert!(beside < Duration::from_secs(3), "a write beside the fsync waited {beside:?}");
-        assert_eq!(pair.primary().said_since(mark), [], "the secondary was dropped for being slow");
+        assert!(
+            beside < Duration::from_secs(3),
+            "a write beside the fsync waited {beside:?}"
+        );
+        assert_eq!(
+            pair.primary().said_since(mark),
+            [],
+            "the secondary was dropped for being slow"
+        );
     });
 }
 
@@ -42,7 +56,11 @@ fn slow_fsync_secondary() {
 fn a_disk_that_hangs() {
     scenario("hanging-fsync", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
-        pair.secondary = Some(pair.receive().env("UNDERSTUDY_TEST_FSYNC_DELAY", "1h:1").spawn());
+        pair.secondary = Some(
+            pair.receive()
+                .env("UNDERSTUDY_TEST_FSYNC_DELAY", "1h:1")
+                .spawn(),
+        );
         pair.secondary().wait_ready();
         pair.primary = Some(pair.mount().spawn());
         pair.primary().wait_ready();
@@ -51,8 +69,8 @@ fn a_disk_that_hangs() {
         let mut file = File::create(pair.mounted().join("file")).expect("create");
         file.write_all(b"to be synced").expect("write");
         file.sync_all().expect("fsync");
-        let alone =
-            |said: &Said| matches!(said, Said::State { state, reason, .. } if state == "ALONE" && reason.contains("look at its disk"));
-        pair.primary().wait_since(mark, "word of the disk", LIMIT, alone);
+        let alone = |said: &Said| matches!(said, Said::State { state, reason, .. } if state == "ALONE" && reason.contains("look at its disk"));
+        pair.primary()
+            .wait_since(mark, "word of the disk", LIMIT, alone);
     });
 }

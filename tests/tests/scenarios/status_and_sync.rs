@@ -13,11 +13,23 @@ fn status_and_sync() {
         let mut pair = Pair::in_sync(lab);
         fs::write(pair.mounted().join("file"), "content").expect("write");
         for (host, state) in [(&pair.a, "PRIM"), (&pair.b, "SECOND")] {
-            let output = command(host).args(["status", "pair", "--json"]).output().expect("run");
-            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-            let status: Value = serde_json::from_slice(&output.stdout).expect("status --json is JSON");
+            let output = command(host)
+                .args(["status", "pair", "--json"])
+                .output()
+                .expect("run");
+            assert!(
+                output.status.success(),
+                "{}",
+                String::from_utf8_lossy(&output.stderr)
+            );
+            let status: Value =
+                serde_json::from_slice(&output.stdout).expect("status --json is JSON");
             assert_eq!(status["schema"], 1, "{status}");
-            let module = if status["modules"].is_array() { &status["modules"][0] } else { &status };
+            let module = if status["modules"].is_array() {
+                &status["modules"][0]
+            } else {
+                &status
+            };
             assert_eq!(module["state"], state, "{status}");
             assert_eq!(module["data"], "uptodate", "{status}");
             assert_eq!(module["reason_code"], "in_sync", "{status}");
@@ -26,7 +38,10 @@ fn status_and_sync() {
         }
         // How many nodes have everything on their disks: not the secondary when it is not there.
         for nodes in [2, 1] {
-            let output = command(&pair.a).args(["sync", "pair", "--json"]).output().expect("run");
+            let output = command(&pair.a)
+                .args(["sync", "pair", "--json"])
+                .output()
+                .expect("run");
             let said: Value = serde_json::from_slice(&output.stdout).expect("sync --json is JSON");
             assert!(said["synced"] == true && said["nodes"] == nodes, "{said}");
             if nodes == 2 {
@@ -34,9 +49,16 @@ fn status_and_sync() {
             }
         }
         pair.secondary_returns();
-        let unknown = command(&pair.a).args(["sync", "nobody"]).output().expect("run");
+        let unknown = command(&pair.a)
+            .args(["sync", "nobody"])
+            .output()
+            .expect("run");
         assert_eq!(unknown.status.code(), Some(6));
-        assert_eq!(String::from_utf8_lossy(&unknown.stderr).lines().count(), 1, "one line, not more");
+        assert_eq!(
+            String::from_utf8_lossy(&unknown.stderr).lines().count(),
+            1,
+            "one line, not more"
+        );
         pair.finish();
     });
 }

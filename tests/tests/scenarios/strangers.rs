@@ -14,13 +14,18 @@ const KNOCKS: usize = 3000;
 fn a_stranger_cannot_fill_the_log() {
     scenario("strangers", LIMIT, |lab| {
         let pair = Pair::in_sync(lab);
-        let (namespace, address) = (format!("/proc/{}/ns/net", pair.a.first_process()), pair.link.second_socket(PORT));
+        let (namespace, address) = (
+            format!("/proc/{}/ns/net", pair.a.first_process()),
+            pair.link.second_socket(PORT),
+        );
         let knocking = std::thread::spawn(move || {
             enter(&namespace).expect("enter the host's network");
             // Some stay, so that there is no room for others; some talk nonsense.
             let mut open = std::collections::VecDeque::new();
             for number in 0..KNOCKS {
-                let Ok(mut stream) = TcpStream::connect(address) else { continue };
+                let Ok(mut stream) = TcpStream::connect(address) else {
+                    continue;
+                };
                 if number % 3 == 0 {
                     let _ = stream.write_all(&[number as u8; 64]);
                 }

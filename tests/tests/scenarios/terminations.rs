@@ -16,7 +16,11 @@ const PROMPT: Duration = Duration::from_secs(8);
 fn end(mut engine: Engine, state: &str) {
     let start = Instant::now();
     engine.stop();
-    assert!(start.elapsed() < PROMPT, "{state}: ended after {:?}", start.elapsed());
+    assert!(
+        start.elapsed() < PROMPT,
+        "{state}: ended after {:?}",
+        start.elapsed()
+    );
 }
 
 #[test]
@@ -75,7 +79,10 @@ fn sigterm_of_the_secondary_in_a_resync() {
         let mut pair = Pair::prepare(lab);
         resyncing(&mut pair);
         let mark = pair.primary().mark();
-        end(pair.secondary.take().expect("runs"), "secondary in a resync");
+        end(
+            pair.secondary.take().expect("runs"),
+            "secondary in a resync",
+        );
         pair.wait_alone_since(mark);
         pair.secondary_returns();
         pair.finish();
@@ -88,13 +95,19 @@ fn sigterm_while_the_peer_stands_still() {
         let mut pair = Pair::in_sync(lab);
         fs::write(pair.mounted().join("file"), "content").expect("write");
         pair.secondary().freeze();
-        end(pair.primary.take().expect("runs"), "primary, the secondary is frozen");
+        end(
+            pair.primary.take().expect("runs"),
+            "primary, the secondary is frozen",
+        );
         pair.secondary().thaw();
         pair.primary = Some(pair.mount().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         pair.primary().freeze();
-        end(pair.secondary.take().expect("runs"), "secondary, the primary is frozen");
+        end(
+            pair.secondary.take().expect("runs"),
+            "secondary, the primary is frozen",
+        );
         pair.primary().thaw();
         pair.secondary_returns();
         pair.finish();
@@ -158,7 +171,10 @@ fn long_pauses() {
 fn no_storm_of_lines() {
     scenario("no-storm", LIMIT, |lab| {
         let (a, b) = (lab.host("a"), lab.host("b"));
-        let (dir_a, dir_b) = (a.dir.join("data"), b.small_disk("disk", "ext4", 32).join("data"));
+        let (dir_a, dir_b) = (
+            a.dir.join("data"),
+            b.small_disk("disk", "ext4", 32).join("data"),
+        );
         let mut pair = Pair::on(lab, a, b, dir_a, dir_b);
         pair.start();
         fs::write(pair.mounted().join("big"), vec![7; 64 << 20]).expect("write");

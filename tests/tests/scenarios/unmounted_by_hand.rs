@@ -26,8 +26,14 @@ fn unmount_all(host: &Host, dir: &Path) {
 
 /// Until the engine has said `words` so often.
 fn told(engine: &Engine, words: &str, times: usize) {
-    let told = wait_for(PATIENCE, || (engine.stderr().matches(words).count() >= times).then_some(()));
-    assert!(told.is_some(), "not {times} times `{words}`: {}", engine.stderr());
+    let told = wait_for(PATIENCE, || {
+        (engine.stderr().matches(words).count() >= times).then_some(())
+    });
+    assert!(
+        told.is_some(),
+        "not {times} times `{words}`: {}",
+        engine.stderr()
+    );
 }
 
 /// Writes one file after the other by its path until `over`; gives how many were written and how many refused.
@@ -57,10 +63,17 @@ fn the_primary_is_unmounted_beneath_a_writer() {
             for time in 1..=TIMES {
                 let before = written.load(SeqCst);
                 unmount(&pair.a, &pair.dir_a);
-                open.write_all(b"still here\n").expect("an open file goes on");
+                open.write_all(b"still here\n")
+                    .expect("an open file goes on");
                 told(pair.primary(), "is mounted again", time);
-                let goes_on = wait_for(PATIENCE, || (written.load(SeqCst) > before + 10).then_some(()));
-                assert!(goes_on.is_some(), "nothing can be written by its path: {}", pair.primary().stderr());
+                let goes_on = wait_for(PATIENCE, || {
+                    (written.load(SeqCst) > before + 10).then_some(())
+                });
+                assert!(
+                    goes_on.is_some(),
+                    "nothing can be written by its path: {}",
+                    pair.primary().stderr()
+                );
             }
             over.store(true, SeqCst);
             writer.join().expect("the writer does not panic")
@@ -71,9 +84,18 @@ fn the_primary_is_unmounted_beneath_a_writer() {
         pair.sync();
         for number in 0..written {
             let there = fs::read_to_string(pair.replica().join(format!("by-path-{number}")));
-            assert_eq!(there.expect("what was acknowledged is on the secondary"), number.to_string());
+            assert_eq!(
+                there.expect("what was acknowledged is on the secondary"),
+                number.to_string()
+            );
         }
-        assert_eq!(fs::read_to_string(pair.replica().join("open")).expect("read").lines().count(), TIMES);
+        assert_eq!(
+            fs::read_to_string(pair.replica().join("open"))
+                .expect("read")
+                .lines()
+                .count(),
+            TIMES
+        );
         drop(open);
         pair.finish();
     });
@@ -90,18 +112,36 @@ fn the_primary_is_laid_bare_beneath_a_writer() {
             for _ in 0..5 {
                 unmount_all(&pair.a, &pair.dir_a);
                 let before = written.load(SeqCst);
-                let goes_on = wait_for(PATIENCE, || (written.load(SeqCst) > before + 10).then_some(()));
-                assert!(goes_on.is_some(), "nothing can be written by its path: {}", pair.primary().stderr());
+                let goes_on = wait_for(PATIENCE, || {
+                    (written.load(SeqCst) > before + 10).then_some(())
+                });
+                assert!(
+                    goes_on.is_some(),
+                    "nothing can be written by its path: {}",
+                    pair.primary().stderr()
+                );
             }
             over.store(true, SeqCst);
             writer.join().expect("the writer does not panic")
         });
         let written = written.load(SeqCst);
-        eprintln!("{written} files written; past the replication: {}", pair.primary().stderr().matches("past the replication").count());
+        eprintln!(
+            "{written} files written; past the replication: {}",
+            pair.primary()
+                .stderr()
+                .matches("past the replication")
+                .count()
+        );
         for number in 0..written {
-            let there =
-                || fs::read_to_string(pair.replica().join(format!("by-path-{number}"))).is_ok_and(|text| text == number.to_string());
-            assert!(wait_for(PATIENCE, || there().then_some(())).is_some(), "file {number} was acknowledged: {}", pair.primary().stderr());
+            let there = || {
+                fs::read_to_string(pair.replica().join(format!("by-path-{number}")))
+                    .is_ok_and(|text| text == number.to_string())
+            };
+            assert!(
+                wait_for(PATIENCE, || there().then_some(())).is_some(),
+                "file {number} was acknowledged: {}",
+                pair.primary().stderr()
+            );
         }
         pair.wait_in_sync();
         pair.finish();
@@ -112,11 +152,20 @@ fn the_primary_is_laid_bare_beneath_a_writer() {
 fn something_is_mounted_over_the_primary() {
     scenario("mounted-over", LIMIT, |lab| {
         let pair = Pair::in_sync(lab);
-        pair.a.run([Path::new("mount"), Path::new("-t"), Path::new("tmpfs"), Path::new("none"), &pair.dir_a]);
+        pair.a.run([
+            Path::new("mount"),
+            Path::new("-t"),
+            Path::new("tmpfs"),
+            Path::new("none"),
+            &pair.dir_a,
+        ]);
         told(pair.primary(), "was moved to", 1);
         fs::write(pair.mounted().join("file"), "replicated").expect("write");
         pair.sync();
-        assert_eq!(fs::read_to_string(pair.replica().join("file")).expect("read"), "replicated");
+        assert_eq!(
+            fs::read_to_string(pair.replica().join("file")).expect("read"),
+            "replicated"
+        );
         pair.finish();
     });
 }
@@ -141,8 +190,14 @@ fn the_cover_of_the_secondary_is_taken_off() {
         });
         eprintln!("{} files got through", written.load(SeqCst));
         let gone = |number: u32| !dir.join(format!("by-path-{number}")).exists();
-        let undone = wait_for(PATIENCE, || (0..=written.load(SeqCst)).all(gone).then_some(()));
-        assert!(undone.is_some(), "the secondary stays changed: {}", pair.secondary().stderr());
+        let undone = wait_for(PATIENCE, || {
+            (0..=written.load(SeqCst)).all(gone).then_some(())
+        });
+        assert!(
+            undone.is_some(),
+            "the secondary stays changed: {}",
+            pair.secondary().stderr()
+        );
         pair.wait_in_sync();
         pair.finish();
     });

@@ -15,7 +15,10 @@ fn unrelated_data() {
         let mut secondary = pair.receive().spawn();
         let mut primary = pair.mount().spawn();
         secondary.must_explain(&["discard-local"]);
-        assert_eq!(fs::read_to_string(pair.dir_b.join("theirs")).expect("kept"), "not a replica");
+        assert_eq!(
+            fs::read_to_string(pair.dir_b.join("theirs")).expect("kept"),
+            "not a replica"
+        );
         assert!(!pair.dir_b.join("mine").exists());
         secondary.kill();
         primary.kill();
@@ -27,8 +30,15 @@ fn unrelated_data() {
         pair.wait_in_sync();
         assert!(!pair.replica().join("theirs").exists());
         // A copy took its place at once, and nothing was left of it.
-        let kept = fs::read_dir(pair.dir_b.join(".understudy/kept")).expect("something is kept").flatten().next().expect("a tree");
-        assert_eq!(fs::read_to_string(kept.path().join("tree/theirs")).expect("kept"), "not a replica");
+        let kept = fs::read_dir(pair.dir_b.join(".understudy/kept"))
+            .expect("something is kept")
+            .flatten()
+            .next()
+            .expect("a tree");
+        assert_eq!(
+            fs::read_to_string(kept.path().join("tree/theirs")).expect("kept"),
+            "not a replica"
+        );
         pair.finish();
     });
 }

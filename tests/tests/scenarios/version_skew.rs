@@ -10,7 +10,10 @@ fn version_skew() {
     scenario("version-skew", LIMIT, |lab| {
         let pair = Pair::prepare(lab);
         fs::write(pair.dir_a.join("file"), "must not travel").expect("write");
-        let secondary = pair.receive().env("UNDERSTUDY_TEST_PROTOCOL_VERSION", "9999").spawn();
+        let secondary = pair
+            .receive()
+            .env("UNDERSTUDY_TEST_PROTOCOL_VERSION", "9999")
+            .spawn();
         secondary.wait_ready();
         let mut primary = pair.mount().spawn();
         primary.must_explain(&["version"]);

@@ -30,6 +30,10 @@ fn a_key_that_others_can_read_is_refused() {
         let mut primary = pair.mount().spawn();
         let status = primary.wait_exit(tests::engine::PATIENCE);
         assert!(matches!(status.code(), Some(2 | 3)), "{status}");
-        assert!(primary.stderr().contains("0600") || primary.stderr().contains("chmod"), "{}", primary.stderr());
+        assert!(
+            primary.stderr().contains("0600") || primary.stderr().contains("chmod"),
+            "{}",
+            primary.stderr()
+        );
     });
 }

@@ -52,32 +52,59 @@ $pcs resource create shop-address ocf:heartbeat:IPaddr2 ip=10.0.0.100 cidr_netma
 $pcs resource create shop-server systemd:shop --group shop
 pcs cluster cib-push /run/cib --config"#;
 
-const PAGES: [&str; 2] = [include_str!("../../../docs/coming-from.md"), include_str!("../../../docs/applications.md")];
+const PAGES: [&str; 2] = [
+    include_str!("../../../docs/coming-from.md"),
+    include_str!("../../../docs/applications.md"),
+];
 
 /// Says these lines, which have to stand in the manual.
 fn say(nodes: &[&Machine], lines: &[&str]) {
     for line in lines {
-        assert!(PAGES.iter().any(|page| page.contains(line)), "the manual does not say `{line}`");
-        nodes.iter().for_each(|node| eprint!("{}# {line}\n{}", node.name, node.run(line)));
+        assert!(
+            PAGES.iter().any(|page| page.contains(line)),
+            "the manual does not say `{line}`"
+        );
+        nodes
+            .iter()
+            .for_each(|node| eprint!("{}# {line}\n{}", node.name, node.run(line)));
     }
 }
 
 fn ask(pair: &Pair, address: &str, order: &str) -> String {
     let words = format!("exec 3<> /dev/tcp/{address}/8800; echo {order} >&3; cat <&3");
-    String::from_utf8_lossy(&pair.hub.try_run(["timeout", "10", "bash", "-c", &words]).stdout).into_owned()
+    String::from_utf8_lossy(
+        &pair
+            .hub
+            .try_run(["timeout", "10", "bash", "-c", &words])
+            .stdout,
+    )
+    .into_owned()
 }
 
 /// Waits until a client is told this, then it gives its `order`.
 fn serves(pair: &Pair, address: &str, expected: &str, order: &str) {
     let told = || ask(pair, address, "");
-    assert!(wait_for(SOON, || (told() == expected).then_some(())).is_some(), "`{}` in place of `{expected}`", told());
-    assert_eq!(ask(pair, address, order), format!("{expected} {order}").trim_end());
+    assert!(
+        wait_for(SOON, || (told() == expected).then_some(())).is_some(),
+        "`{}` in place of `{expected}`",
+        told()
+    );
+    assert_eq!(
+        ask(pair, address, order),
+        format!("{expected} {order}").trim_end()
+    );
 }
 
 fn leave(pair: &Pair, module: &str) {
-    let block = PAGES[0].split("```").nth(1).expect("the page begins with the way back");
+    let block = PAGES[0]
+        .split("```")
+        .nth(1)
+        .expect("the page begins with the way back");
     for line in block.replace("crm", module).trim().lines() {
-        pair.nodes.iter().take(if line.contains("# on both") { 2 } else { 1 }).for_each(|node| drop(node.run(line)));
+        pair.nodes
+            .iter()
+            .take(if line.contains("# on both") { 2 } else { 1 })
+            .for_each(|node| drop(node.run(line)));
     }
 }
 
@@ -95,11 +122,22 @@ pub fn story(lab: &Arc<Lab>, image: &Path) {
 
 fn a_unit(pair: &Pair) {
     let [one, two] = &pair.nodes;
-    pair.nodes.iter().for_each(|node| drop(node.run("systemctl enable --now shop")));
+    pair.nodes
+        .iter()
+        .for_each(|node| drop(node.run("systemctl enable --now shop")));
     serves(pair, "10.0.0.1", "node1:", "tea");
-    say(&[one], &["understudy module create shop --from-unit shop.service --set address=10.0.0.100/24"]);
+    say(
+        &[one],
+        &["understudy module create shop --from-unit shop.service --set address=10.0.0.100/24"],
+    );
     say(&[one, two], &["systemctl disable --now shop.service"]);
-    say(&[one], &["understudy config push", "understudy promote shop --accept first"]);
+    say(
+        &[one],
+        &[
+            "understudy config push",
+            "understudy promote shop --accept first",
+        ],
+    );
     pair.wait_in_sync(0);
     serves(pair, VIRTUAL, "node1: tea", "milk");
     one.run("! mountpoint /var/log/shop && understudy swap shop");
@@ -110,14 +148,24 @@ fn a_unit(pair: &Pair) {
 
 fn keepalived(pair: &Pair) {
     let [one, two] = &pair.nodes;
-    pair.nodes.iter().for_each(|node| drop(node.run(KEEPALIVED)));
+    pair.nodes
+        .iter()
+        .for_each(|node| drop(node.run(KEEPALIVED)));
     for node in [one, two] {
         node.run("systemctl start shop; systemctl enable --now keepalived");
         serves(pair, VIRTUAL, "node1: tea milk", "");
     }
     say(&[one, two], &["mkdir -p /srv/edge"]);
-    say(&[one], &["understudy import keepalived /etc/keepalived/keepalived.conf --directory /srv/edge --name edge"]);
-    say(&[one], &["understudy config check", "understudy config push"]);
+    say(
+        &[one],
+        &[
+            "understudy import keepalived /etc/keepalived/keepalived.conf --directory /srv/edge --name edge",
+        ],
+    );
+    say(
+        &[one],
+        &["understudy config check", "understudy config push"],
+    );
     say(&[two, one], &["systemctl disable --now keepalived"]);
     say(&[one], &["understudy promote edge --accept first"]);
     pair.wait_in_sync(0);
@@ -129,7 +177,9 @@ fn keepalived(pair: &Pair) {
     leave(pair, "edge");
     say(&[one], &["systemctl enable --now keepalived"]);
     serves(pair, VIRTUAL, "node1: tea milk", "");
-    pair.nodes.iter().for_each(|node| drop(node.run("systemctl stop keepalived shop")));
+    pair.nodes
+        .iter()
+        .for_each(|node| drop(node.run("systemctl stop keepalived shop")));
 }
 
 fn pacemaker(pair: &Pair) {
@@ -154,7 +204,13 @@ fn pacemaker(pair: &Pair) {
     pair.wait_in_sync(0);
     leave(pair, "shop");
     say(&[two], &["umount /srv/shop"]);
-    say(&[one], &["pcs property set maintenance-mode=false", "pcs resource enable shop-address"]);
+    say(
+        &[one],
+        &[
+            "pcs property set maintenance-mode=false",
+            "pcs resource enable shop-address",
+        ],
+    );
     serves(pair, VIRTUAL, "node1: jam rye figs", "");
     assert_eq!(one.run("cat /srv/drbd0/orders"), " jam rye figs");
 }

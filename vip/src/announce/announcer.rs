@@ -88,19 +88,40 @@ pub struct Announcer {
 
 impl Announcer {
     /// On an Ethernet `interface`. `own`: the node's Ethernet addresses; `link_local`: the interface's.
-    pub fn open(interface: &Interface, own: Vec<MacAddr>, link_local: Option<Ipv6Addr>, on_rival: OnRival) -> io::Result<Announcer> {
-        let mac = interface.mac.ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, "it is no Ethernet interface"))?;
+    pub fn open(
+        interface: &Interface,
+        own: Vec<MacAddr>,
+        link_local: Option<Ipv6Addr>,
+        on_rival: OnRival,
+    ) -> io::Result<Announcer> {
+        let mac = interface.mac.ok_or_else(|| {
+            io::Error::new(io::ErrorKind::Unsupported, "it is no Ethernet interface")
+        })?;
         let shared = Arc::new(Shared {
             name: interface.name.clone(),
             arp: PacketSocket::open(interface, Kind::Arp)?,
             neighbor: PacketSocket::open(interface, Kind::Neighbor)?,
             wake: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
-            state: Mutex::new(State { identity: Identity { mac, own, link_local }, entries: BTreeMap::new(), stop: false, failing: false }),
+            state: Mutex::new(State {
+                identity: Identity {
+                    mac,
+                    own,
+                    link_local,
+                },
+                entries: BTreeMap::new(),
+                stop: false,
+                failing: false,
+            }),
             heard: Condvar::new(),
         });
         let in_thread = shared.clone();
-        let thread = std::thread::Builder::new().name("vip-announce".into()).spawn(move || in_thread.run(&on_rival))?;
-        Ok(Announcer { shared, thread: Some(thread) })
+        let thread = std::thread::Builder::new()
+            .name("vip-announce".into())
+            .spawn(move || in_thread.run(&on_rival))?;
+        Ok(Announcer {
+            shared,
+            thread: Some(thread),
+        })
     }
 
     /// Asks who has `ip` and listens from now on.
@@ -113,7 +134,10 @@ impl Announcer {
     /// The rivals heard since `addresses` were asked for; waits until `deadline` unless each has one.
     pub fn answers(&self, addresses: &[IpAddr], deadline: Instant) -> Vec<(IpAddr, MacAddr)> {
         let heard = |state: &State| -> Vec<(IpAddr, MacAddr)> {
-            addresses.iter().filter_map(|ip| Some((*ip, state.entries.get(ip)?.last?))).collect()
+            addresses
+                .iter()
+                .filter_map(|ip| Some((*ip, state.entries.get(ip)?.last?)))
+                .collect()
         };
         let mut state = self.shared.lock();
         loop {
@@ -122,7 +146,12 @@ impl Announcer {
             if found.len() == addresses.len() || left.is_zero() {
                 return found;
             }
-            state = self.shared.heard.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+            state = self
+                .shared
+                .heard
+                .wait_timeout(state, left)
+                .unwrap_or_else(PoisonError::into_inner)
+                .0;
         }
     }
 
@@ -152,10 +181,18 @@ impl Announcer {
     pub fn update(&self, mac: MacAddr, own: Vec<MacAddr>, link_local: Option<Ipv6Addr>) {
         let mut state = self.shared.lock();
         let moved = state.identity.mac != mac;
-        state.identity = Identity { mac, own, link_local };
+        state.identity = Identity {
+            mac,
+            own,
+            link_local,
+        };
         if moved {
             let now = Instant::now();
-            state.entries.values_mut().filter_map(|entry| entry.schedule.as_mut()).for_each(|schedule| *schedule = Schedule::new(now));
+            state
+                .entries
+                .values_mut()
+                .filter_map(|entry| entry.schedule.as_mut())
+                .for_each(|schedule| *schedule = Schedule::new(now));
             drop(state);
             self.shared.wake();
         }
@@ -190,7 +227,11 @@ impl Shared {
                 if state.stop {
                     return;
                 }
-                state.entries.values().filter_map(|entry| Some(entry.schedule.as_ref()?.next())).min()
+                state
+                    .entries
+                    .values()
+                    .filter_map(|entry| Some(entry.schedule.as_ref()?.next()))
+                    .min()
             };
             self.wait(next);
             for socket in [&self.arp, &self.neighbor] {
@@ -203,7 +244,8 @@ impl Shared {
     fn wait(&self, next: Option<Instant>) {
         let left = next.map(|next| next.saturating_duration_since(Instant::now()));
         let left = left.and_then(|left| Timespec::try_from(left).ok());
-        let mut all = [self.wake.as_fd(), self.arp.as_fd(), self.neighbor.as_fd()].map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
+        let mut all = [self.wake.as_fd(), self.arp.as_fd(), self.neighbor.as_fd()]
+            .map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
         // A signal is as good as a wake-up.
         let _ = poll(&mut all, left.as_ref());
         let _ = rustix::io::read(&self.wake, &mut [0; 8]);
@@ -214,7 +256,9 @@ impl Shared {
         for _ in 0..BATCH {
             match socket.receive(&mut buffer) {
                 Ok(Some(frame)) => {
-                    if let Some(rival) = claim(frame).and_then(|claim| self.judge(claim, Instant::now())) {
+                    if let Some(rival) =
+                        claim(frame).and_then(|claim| self.judge(claim, Instant::now()))
+                    {
                         on_rival(rival);
                     }
                 }
@@ -241,20 +285,29 @@ impl Shared {
             schedule.again(now);
         }
         entry.last = Some(claim.mac);
-        entry.rivals.retain(|_, told| now.duration_since(*told) < REPORT_AGAIN);
+        entry
+            .rivals
+            .retain(|_, told| now.duration_since(*told) < REPORT_AGAIN);
         let tell = entry.rivals.len() < RIVALS && !entry.rivals.contains_key(&claim.mac);
         if tell {
             entry.rivals.insert(claim.mac, now);
         }
         self.heard.notify_all();
-        tell.then_some(Rival { ip: claim.ip, mac: claim.mac, announced })
+        tell.then_some(Rival {
+            ip: claim.ip,
+            mac: claim.mac,
+            announced,
+        })
     }
 
     fn send_due(&self) {
         let now = Instant::now();
         let mut state = self.lock();
-        let due: Vec<(IpAddr, Due)> =
-            state.entries.iter_mut().filter_map(|(ip, entry)| Some((*ip, entry.schedule.as_mut()?.take(now)))).collect();
+        let due: Vec<(IpAddr, Due)> = state
+            .entries
+            .iter_mut()
+            .filter_map(|(ip, entry)| Some((*ip, entry.schedule.as_mut()?.take(now))))
+            .collect();
         for (ip, due) in due {
             if due != Due::Nothing {
                 self.send(&mut state, ip, due, true);
@@ -265,11 +318,19 @@ impl Shared {
     /// Sends what is due. What cannot be sent is lost: the schedule has more, and the interface is watched by others.
     fn send(&self, state: &mut State, ip: IpAddr, due: Due, announce: bool) {
         let identity = &state.identity;
-        let mut all = if announce { frames(ip, identity.mac) } else { Vec::new() };
+        let mut all = if announce {
+            frames(ip, identity.mac)
+        } else {
+            Vec::new()
+        };
         if due == Due::AnnounceAndAsk {
             all.push(question(ip, identity.mac, identity.link_local));
         }
-        let socket = if ip.is_ipv4() { &self.arp } else { &self.neighbor };
+        let socket = if ip.is_ipv4() {
+            &self.arp
+        } else {
+            &self.neighbor
+        };
         let outcome: io::Result<()> = all.iter().try_for_each(|frame| socket.send(frame));
         if let Err(why) = &outcome
             && !state.failing
@@ -298,7 +359,12 @@ impl PacketSocket {
     /// On `interface`. Needs CAP_NET_RAW.
     pub fn open(interface: &Interface, kind: Kind) -> io::Result<PacketSocket> {
         // Without a protocol nothing arrives before the filter is in place and the interface chosen.
-        let fd = rustix::net::socket_with(AddressFamily::PACKET, SocketType::RAW, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
+        let fd = rustix::net::socket_with(
+            AddressFamily::PACKET,
+            SocketType::RAW,
+            SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
+            None,
+        )?;
         if kind == Kind::Neighbor {
             socket2::SockRef::from(&fd).attach_filter(&neighbor_messages())?;
         }
@@ -377,8 +443,13 @@ fn neighbor_messages() -> [SockFilter; 7] {
 // away; and anew when somebody else said the address was his.
 
 /// After the beginning of a burst.
-pub const BURST: [Duration; 5] =
-    [Duration::ZERO, Duration::from_millis(50), Duration::from_millis(200), Duration::from_secs(1), Duration::from_secs(2)];
+pub const BURST: [Duration; 5] = [
+    Duration::ZERO,
+    Duration::from_millis(50),
+    Duration::from_millis(200),
+    Duration::from_secs(1),
+    Duration::from_secs(2),
+];
 /// After the burst.
 pub const EVERY: Duration = Duration::from_secs(60);
 /// Between an announcement and a new burst: two nodes that both claim an address do not fill the network.
@@ -407,7 +478,12 @@ pub enum Due {
 impl Schedule {
     /// The first burst begins at `now`.
     pub fn new(now: Instant) -> Schedule {
-        Schedule { start: now, done: 0, next: now, last: None }
+        Schedule {
+            start: now,
+            done: 0,
+            next: now,
+            last: None,
+        }
     }
 
     /// When something is due.
@@ -424,9 +500,15 @@ impl Schedule {
             self.done += 1;
         }
         self.last = Some(now);
-        self.next = BURST.get(self.done).map_or(now + EVERY, |step| self.start + *step);
+        self.next = BURST
+            .get(self.done)
+            .map_or(now + EVERY, |step| self.start + *step);
         // The end of a burst: who was busy at its beginning answers now.
-        if self.done < BURST.len() { Due::Announce } else { Due::AnnounceAndAsk }
+        if self.done < BURST.len() {
+            Due::Announce
+        } else {
+            Due::AnnounceAndAsk
+        }
     }
 
     /// A rival was seen: from the beginning, at once or [`DEFENCE_GAP`] after the last announcement.
@@ -457,7 +539,11 @@ mod tests {
         let seen = play(&mut Schedule::new(start), start, ms(123_000));
         let times: Vec<u64> = seen.iter().map(|(at, _)| *at).collect();
         assert_eq!(times, [0, 50, 200, 1000, 2000, 62_000, 122_000]);
-        let asks: Vec<u64> = seen.iter().filter(|(_, due)| *due == Due::AnnounceAndAsk).map(|(at, _)| *at).collect();
+        let asks: Vec<u64> = seen
+            .iter()
+            .filter(|(_, due)| *due == Due::AnnounceAndAsk)
+            .map(|(at, _)| *at)
+            .collect();
         assert_eq!(asks, [2000, 62_000, 122_000]);
     }
 
@@ -478,7 +564,10 @@ mod tests {
         play(&mut schedule, start, ms(10_000));
         let seen = start + ms(10_000);
         schedule.again(seen);
-        let times: Vec<u64> = play(&mut schedule, seen, ms(5000)).iter().map(|(at, _)| *at).collect();
+        let times: Vec<u64> = play(&mut schedule, seen, ms(5000))
+            .iter()
+            .map(|(at, _)| *at)
+            .collect();
         assert_eq!(times, [0, 50, 200, 1000, 2000]);
     }
 

@@ -15,7 +15,10 @@ pub use announcer::{Announcer, Rival};
 use pnet_base::MacAddr;
 use pnet_packet::arp::{ArpHardwareTypes, ArpOperation, ArpOperations, MutableArpPacket};
 use pnet_packet::ethernet::{EtherTypes, MutableEthernetPacket};
-use pnet_packet::icmpv6::ndp::{MutableNeighborAdvertPacket, MutableNeighborSolicitPacket, NdpOption, NdpOptionTypes, NeighborAdvertFlags};
+use pnet_packet::icmpv6::ndp::{
+    MutableNeighborAdvertPacket, MutableNeighborSolicitPacket, NdpOption, NdpOptionTypes,
+    NeighborAdvertFlags,
+};
 use pnet_packet::icmpv6::{Icmpv6Code, Icmpv6Packet, Icmpv6Types, MutableIcmpv6Packet, checksum};
 use pnet_packet::ip::IpNextHeaderProtocols;
 use pnet_packet::ipv6::MutableIpv6Packet;
@@ -42,7 +45,13 @@ const ARP: usize = 28;
 
 /// The request form: sender and target are the address, the target's MAC is not known (0).
 pub fn arp_request(address: Ipv4Addr, mac: MacAddr) -> Vec<u8> {
-    arp(ArpOperations::Request, address, mac, MacAddr::zero(), address)
+    arp(
+        ArpOperations::Request,
+        address,
+        mac,
+        MacAddr::zero(),
+        address,
+    )
 }
 
 /// The reply form. The target's MAC must be the sender's: with another one Linux keeps a young entry.
@@ -52,10 +61,22 @@ pub fn arp_reply(address: Ipv4Addr, mac: MacAddr) -> Vec<u8> {
 
 /// Asks who has the address without claiming it: the sender has none, so nobody learns anything from it.
 pub fn arp_probe(address: Ipv4Addr, mac: MacAddr) -> Vec<u8> {
-    arp(ArpOperations::Request, address, mac, MacAddr::zero(), Ipv4Addr::UNSPECIFIED)
+    arp(
+        ArpOperations::Request,
+        address,
+        mac,
+        MacAddr::zero(),
+        Ipv4Addr::UNSPECIFIED,
+    )
 }
 
-fn arp(operation: ArpOperation, address: Ipv4Addr, mac: MacAddr, target: MacAddr, sender: Ipv4Addr) -> Vec<u8> {
+fn arp(
+    operation: ArpOperation,
+    address: Ipv4Addr,
+    mac: MacAddr,
+    target: MacAddr,
+    sender: Ipv4Addr,
+) -> Vec<u8> {
     let mut bytes = vec![0; ETHERNET + ARP];
     let (head, body) = bytes.split_at_mut(ETHERNET);
     let mut ethernet = MutableEthernetPacket::new(head).expect("the header's own size");
@@ -99,7 +120,11 @@ pub fn advertisement(address: Ipv6Addr, mac: MacAddr) -> Vec<u8> {
     advert.set_flags(NeighborAdvertFlags::Override);
     advert.set_target_addr(address);
     // The length counts units of eight bytes.
-    advert.set_options(&[NdpOption { option_type: NdpOptionTypes::TargetLLAddr, length: 1, data: mac.octets().to_vec() }]);
+    advert.set_options(&[NdpOption {
+        option_type: NdpOptionTypes::TargetLLAddr,
+        length: 1,
+        data: mac.octets().to_vec(),
+    }]);
     seal(message, &address, &ALL_NODES);
     bytes
 }
@@ -107,25 +132,50 @@ pub fn advertisement(address: Ipv6Addr, mac: MacAddr) -> Vec<u8> {
 /// Asks who has `address`, from the interface's link-local address, so that only this node is answered. Without
 /// one (None), as duplicate detection does: whoever has the address then answers everybody.
 pub fn solicitation(address: Ipv6Addr, mac: MacAddr, from: Option<Ipv6Addr>) -> Vec<u8> {
-    let length = if from.is_some() { MESSAGE } else { MESSAGE - OPTION };
+    let length = if from.is_some() {
+        MESSAGE
+    } else {
+        MESSAGE - OPTION
+    };
     let source = from.unwrap_or(Ipv6Addr::UNSPECIFIED);
     let mut bytes = vec![0; ETHERNET + IPV6 + length];
     let [.., a, b, c] = address.octets();
-    let group = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c]));
-    head(&mut bytes, (mac, source), (MacAddr(0x33, 0x33, 0xff, a, b, c), group));
+    let group = Ipv6Addr::new(
+        0xff02,
+        0,
+        0,
+        0,
+        0,
+        1,
+        0xff00 | u16::from(a),
+        u16::from_be_bytes([b, c]),
+    );
+    head(
+        &mut bytes,
+        (mac, source),
+        (MacAddr(0x33, 0x33, 0xff, a, b, c), group),
+    );
     let message = &mut bytes[ETHERNET + IPV6..];
     let mut question = MutableNeighborSolicitPacket::new(message).expect("the message's own size");
     question.set_icmpv6_type(Icmpv6Types::NeighborSolicit);
     question.set_icmpv6_code(Icmpv6Code(0));
     question.set_target_addr(address);
     if from.is_some() {
-        question.set_options(&[NdpOption { option_type: NdpOptionTypes::SourceLLAddr, length: 1, data: mac.octets().to_vec() }]);
+        question.set_options(&[NdpOption {
+            option_type: NdpOptionTypes::SourceLLAddr,
+            length: 1,
+            data: mac.octets().to_vec(),
+        }]);
     }
     seal(message, &source, &group);
     bytes
 }
 
-fn head(bytes: &mut [u8], (mac, source): (MacAddr, Ipv6Addr), (to, destination): (MacAddr, Ipv6Addr)) {
+fn head(
+    bytes: &mut [u8],
+    (mac, source): (MacAddr, Ipv6Addr),
+    (to, destination): (MacAddr, Ipv6Addr),
+) {
     let (head, rest) = bytes.split_at_mut(ETHERNET);
     let mut ethernet = MutableEthernetPacket::new(head).expect("the header's own size");
     ethernet.set_destination(to);
@@ -142,8 +192,14 @@ fn head(bytes: &mut [u8], (mac, source): (MacAddr, Ipv6Addr), (to, destination):
 }
 
 fn seal(message: &mut [u8], source: &Ipv6Addr, destination: &Ipv6Addr) {
-    let sum = checksum(&Icmpv6Packet::new(message).expect("the message's own size"), source, destination);
-    MutableIcmpv6Packet::new(message).expect("the message's own size").set_checksum(sum);
+    let sum = checksum(
+        &Icmpv6Packet::new(message).expect("the message's own size"),
+        source,
+        destination,
+    );
+    MutableIcmpv6Packet::new(message)
+        .expect("the message's own size")
+        .set_checksum(sum);
 }
 
 #[cfg(test)]
@@ -153,8 +209,12 @@ mod tests {
     #[test]
     fn each_family_gets_its_forms() {
         let mac = MacAddr::new(2, 0, 0, 0, 0, 1);
-        let kinds =
-            |address: &str| -> Vec<[u8; 2]> { frames(address.parse().unwrap(), mac).iter().map(|frame| [frame[12], frame[13]]).collect() };
+        let kinds = |address: &str| -> Vec<[u8; 2]> {
+            frames(address.parse().unwrap(), mac)
+                .iter()
+                .map(|frame| [frame[12], frame[13]])
+                .collect()
+        };
         assert_eq!(kinds("10.0.0.100"), [[0x08, 0x06], [0x08, 0x06]]);
         assert_eq!(kinds("fd00::64"), [[0x86, 0xdd]]);
     }

@@ -34,7 +34,9 @@ pub struct Claim {
 
 /// Another than `own` that claims `ip` by this frame.
 pub fn rival(frame: &[u8], ip: IpAddr, own: &[MacAddr]) -> Option<MacAddr> {
-    claim(frame).filter(|claim| claim.ip == ip && !own.contains(&claim.mac)).map(|claim| claim.mac)
+    claim(frame)
+        .filter(|claim| claim.ip == ip && !own.contains(&claim.mac))
+        .map(|claim| claim.mac)
 }
 
 /// What the frame claims, if anything: the sender's address in ARP and in solicitations, the target in advertisements.
@@ -52,29 +54,45 @@ pub fn claim(frame: &[u8]) -> Option<Claim> {
 
 fn arp(body: &[u8]) -> Option<Claim> {
     let arp = ArpPacket::new(body)?;
-    let ethernet = arp.get_hardware_type() == ArpHardwareTypes::Ethernet && arp.get_hw_addr_len() == 6;
+    let ethernet =
+        arp.get_hardware_type() == ArpHardwareTypes::Ethernet && arp.get_hw_addr_len() == 6;
     let ipv4 = arp.get_protocol_type() == EtherTypes::Ipv4 && arp.get_proto_addr_len() == 4;
-    let known = matches!(arp.get_operation(), ArpOperations::Request | ArpOperations::Reply);
+    let known = matches!(
+        arp.get_operation(),
+        ArpOperations::Request | ArpOperations::Reply
+    );
     let ip = arp.get_sender_proto_addr();
-    (ethernet && ipv4 && known && !ip.is_unspecified()).then(|| Claim { ip: ip.into(), mac: arp.get_sender_hw_addr() })
+    (ethernet && ipv4 && known && !ip.is_unspecified()).then(|| Claim {
+        ip: ip.into(),
+        mac: arp.get_sender_hw_addr(),
+    })
 }
 
 fn neighbor(body: &[u8], sender: MacAddr) -> Option<Claim> {
     let packet = Ipv6Packet::new(body)?;
-    let plausible =
-        packet.get_version() == 6 && packet.get_next_header() == IpNextHeaderProtocols::Icmpv6 && packet.get_hop_limit() == HOP_LIMIT;
+    let plausible = packet.get_version() == 6
+        && packet.get_next_header() == IpNextHeaderProtocols::Icmpv6
+        && packet.get_hop_limit() == HOP_LIMIT;
     // Ethernet may have padded behind it.
-    let message = body.get(Ipv6Packet::minimum_packet_size()..)?.get(..usize::from(packet.get_payload_length()))?;
+    let message = body
+        .get(Ipv6Packet::minimum_packet_size()..)?
+        .get(..usize::from(packet.get_payload_length()))?;
     if !plausible || message.len() < MESSAGE || message[1] != 0 || !sum_is_right(message, &packet) {
         return None;
     }
     let (ip, option) = match message[0] {
         SOLICITATION => (packet.get_source(), SOURCE_OPTION),
-        ADVERTISEMENT => (Ipv6Addr::from(<[u8; 16]>::try_from(&message[8..MESSAGE]).ok()?), TARGET_OPTION),
+        ADVERTISEMENT => (
+            Ipv6Addr::from(<[u8; 16]>::try_from(&message[8..MESSAGE]).ok()?),
+            TARGET_OPTION,
+        ),
         _ => return None,
     };
     let said = link_layer_address(&message[MESSAGE..], option)?;
-    (!ip.is_unspecified() && !ip.is_multicast()).then(|| Claim { ip: ip.into(), mac: said.unwrap_or(sender) })
+    (!ip.is_unspecified() && !ip.is_multicast()).then(|| Claim {
+        ip: ip.into(),
+        mac: said.unwrap_or(sender),
+    })
 }
 
 /// None: the options are broken. None within: there is no such option.
@@ -84,7 +102,9 @@ fn link_layer_address(mut options: &[u8], wanted: u8) -> Option<Option<MacAddr>>
         let length = usize::from(*options.get(1)?) * UNIT;
         let option = options.get(..length).filter(|option| !option.is_empty())?;
         if option[0] == wanted && length == UNIT {
-            found = found.or(Some(MacAddr(option[2], option[3], option[4], option[5], option[6], option[7])));
+            found = found.or(Some(MacAddr(
+                option[2], option[3], option[4], option[5], option[6], option[7],
+            )));
         }
         options = &options[length..];
     }
@@ -93,7 +113,9 @@ fn link_layer_address(mut options: &[u8], wanted: u8) -> Option<Option<MacAddr>>
 
 fn sum_is_right(message: &[u8], packet: &Ipv6Packet) -> bool {
     let said = [message[2], message[3]];
-    Icmpv6Packet::new(message).is_some_and(|icmp| checksum(&icmp, &packet.get_source(), &packet.get_destination()).to_be_bytes() == said)
+    Icmpv6Packet::new(message).is_some_and(|icmp| {
+        checksum(&icmp, &packet.get_source(), &packet.get_destination()).to_be_bytes() == said
+    })
 }
 
 #[cfg(test)]
@@ -114,7 +136,11 @@ mod tests {
         for ip in both() {
             for frame in frames(ip, RIVAL) {
                 assert_eq!(rival(&frame, ip, &[OURS]), Some(RIVAL));
-                assert_eq!(rival(&frame, ip, &[OURS, RIVAL]), None, "another interface of this node");
+                assert_eq!(
+                    rival(&frame, ip, &[OURS, RIVAL]),
+                    None,
+                    "another interface of this node"
+                );
                 assert_eq!(rival(&frame, "10.0.0.101".parse().unwrap(), &[OURS]), None);
                 let mut padded = frame.clone();
                 padded.resize(frame.len() + 18, 0);
@@ -133,7 +159,14 @@ mod tests {
         }
         let from = "fe80::9".parse().unwrap();
         let asked = claim(&question("fd00::64".parse().unwrap(), RIVAL, Some(from)));
-        assert_eq!(asked, Some(Claim { ip: from.into(), mac: RIVAL }), "of his own address, not of the one he asks for");
+        assert_eq!(
+            asked,
+            Some(Claim {
+                ip: from.into(),
+                mac: RIVAL
+            }),
+            "of his own address, not of the one he asks for"
+        );
     }
 
     #[test]
@@ -145,8 +178,15 @@ mod tests {
 
     #[test]
     fn a_claim_for_no_machine_is_none() {
-        for mac in [MacAddr::zero(), MacAddr::broadcast(), MacAddr(1, 0, 0x5e, 0, 0, 1)] {
-            assert_eq!(claim(&announce::arp_reply("10.0.0.100".parse().unwrap(), mac)), None);
+        for mac in [
+            MacAddr::zero(),
+            MacAddr::broadcast(),
+            MacAddr(1, 0, 0x5e, 0, 0, 1),
+        ] {
+            assert_eq!(
+                claim(&announce::arp_reply("10.0.0.100".parse().unwrap(), mac)),
+                None
+            );
         }
     }
 

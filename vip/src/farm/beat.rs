@@ -105,7 +105,9 @@ pub enum BeatError {
     #[error("a beat of {0} bytes cannot be read: {1}")]
     Unreadable(usize, String),
     /// Another version of the program.
-    #[error("a beat has version {0}, this server speaks {VERSION}: run the same version on all servers")]
+    #[error(
+        "a beat has version {0}, this server speaks {VERSION}: run the same version on all servers"
+    )]
     Version(u8),
     /// Its content contradicts itself or the farm.
     #[error("a beat of server {0} is refused: {1}")]
@@ -115,7 +117,8 @@ pub enum BeatError {
 impl Beat {
     /// Its bytes.
     pub fn encode(&self) -> Vec<u8> {
-        rmp_serde::to_vec(self).expect("a beat has no type that MessagePack lacks, and memory has no errors")
+        rmp_serde::to_vec(self)
+            .expect("a beat has no type that MessagePack lacks, and memory has no errors")
     }
 
     /// From bytes that anybody may have made.
@@ -133,7 +136,8 @@ impl Beat {
             return Err(BeatError::Version(version));
         }
         let mut rest = bytes;
-        let beat: Beat = rmp_serde::from_read(&mut rest).map_err(|why| unreadable(why.to_string()))?;
+        let beat: Beat =
+            rmp_serde::from_read(&mut rest).map_err(|why| unreadable(why.to_string()))?;
         if !rest.is_empty() {
             return Err(unreadable(format!("{} bytes too many", rest.len())));
         }
@@ -146,7 +150,10 @@ impl Beat {
         let everybody = Members::first(servers);
         let within = |members: Members| members.and(everybody) == members;
         let refuse = |why| Err(BeatError::Refused(self.from, why));
-        if !known(self.from) || !within(self.hears) || self.lowest.is_some_and(|member| !known(member)) {
+        if !known(self.from)
+            || !within(self.hears)
+            || self.lowest.is_some_and(|member| !known(member))
+        {
             return refuse("it names a server that the farm does not have");
         }
         if self.macs.len() != addresses {
@@ -175,9 +182,15 @@ impl Map {
             && self.arp.is_none_or(|member| live.has(member))
             && usize::from(self.stamp.by.0) < servers
             && self.stamp.epoch <= limits::EPOCH
-            && self.seats.iter().all(|seat| seat.joined <= self.stamp.epoch)
+            && self
+                .seats
+                .iter()
+                .all(|seat| seat.joined <= self.stamp.epoch)
             && self.former.len() <= limits::FORMER
-            && self.former.iter().all(|former| within(former.serving) && former.epoch <= self.stamp.epoch)
+            && self
+                .former
+                .iter()
+                .all(|former| within(former.serving) && former.epoch <= self.stamp.epoch)
     }
 
     pub fn live(&self) -> Members {
@@ -210,15 +223,39 @@ mod tests {
             up: true,
             hears: everybody,
             lowest: Some(0),
-            loaded: Stamp { epoch: far, by: Reverse(31) },
+            loaded: Stamp {
+                epoch: far,
+                by: Reverse(31),
+            },
             macs: vec![[0xfe; 6]; limits::ADDRESSES],
-            drains: members().map(|member| Drain { member, number: u32::MAX, drained: true }).collect(),
+            drains: members()
+                .map(|member| Drain {
+                    member,
+                    number: u32::MAX,
+                    drained: true,
+                })
+                .collect(),
             map: Some(Map {
-                stamp: Stamp { epoch: far, by: Reverse(31) },
+                stamp: Stamp {
+                    epoch: far,
+                    by: Reverse(31),
+                },
                 arp: Some(31),
                 serving: everybody,
-                seats: members().map(|member| Seat { member, run: u64::MAX, joined: far }).collect(),
-                former: vec![Former { serving: everybody, epoch: far }; limits::FORMER],
+                seats: members()
+                    .map(|member| Seat {
+                        member,
+                        run: u64::MAX,
+                        joined: far,
+                    })
+                    .collect(),
+                former: vec![
+                    Former {
+                        serving: everybody,
+                        epoch: far
+                    };
+                    limits::FORMER
+                ],
             }),
         }
     }
@@ -236,8 +273,14 @@ mod tests {
     fn another_version_is_named() {
         let mut bytes = largest().encode();
         bytes[1] = 9;
-        assert!(matches!(Beat::decode(&bytes), Err(BeatError::Version(9) | BeatError::Unreadable(..))));
-        let mut small = Beat { version: 9, ..largest() };
+        assert!(matches!(
+            Beat::decode(&bytes),
+            Err(BeatError::Version(9) | BeatError::Unreadable(..))
+        ));
+        let mut small = Beat {
+            version: 9,
+            ..largest()
+        };
         small.map = None;
         assert_eq!(Beat::decode(&small.encode()), Err(BeatError::Version(9)));
     }
@@ -253,8 +296,12 @@ mod tests {
         assert!(refused(&|beat| beat.macs = Vec::new()));
         assert!(refused(&|beat| beat.macs[3][0] = 0xff));
         assert!(refused(&|beat| beat.drains[0].member = 77));
-        assert!(refused(&|beat| beat.map.as_mut().unwrap().seats[0].member = 1));
-        assert!(refused(&|beat| beat.map.as_mut().unwrap().stamp.epoch = u64::MAX));
+        assert!(refused(
+            &|beat| beat.map.as_mut().unwrap().seats[0].member = 1
+        ));
+        assert!(refused(
+            &|beat| beat.map.as_mut().unwrap().stamp.epoch = u64::MAX
+        ));
         assert!(refused(&|beat| beat.map.as_mut().unwrap().seats.clear()));
     }
 

@@ -21,13 +21,17 @@ use std::time::{Duration, Instant};
 #[derive(Debug, thiserror::Error)]
 pub enum FilterError {
     /// There is no such program.
-    #[error("the farm's filter needs the program {0}, which is not there: install nftables (apt install nftables)")]
+    #[error(
+        "the farm's filter needs the program {0}, which is not there: install nftables (apt install nftables)"
+    )]
     NoNft(String),
     /// It could not be run.
     #[error("{program} cannot be run: {why}")]
     Start { program: String, why: io::Error },
     /// It does not know the words of the rules.
-    #[error("{version} does not understand the farm's rules: install nftables 1.0.6 or newer. It says: {said}")]
+    #[error(
+        "{version} does not understand the farm's rules: install nftables 1.0.6 or newer. It says: {said}"
+    )]
     TooOld {
         /// What it says of itself.
         version: String,
@@ -57,7 +61,12 @@ pub struct Filter {
 impl Filter {
     /// Nothing is loaded yet.
     pub fn new(nft: &str, module: &str) -> Filter {
-        Filter { nft: nft.to_owned(), table: rules::table(module), chains: BTreeSet::new(), own: VecDeque::new() }
+        Filter {
+            nft: nft.to_owned(),
+            table: rules::table(module),
+            chains: BTreeSet::new(),
+            own: VecDeque::new(),
+        }
     }
 
     pub fn table(&self) -> &str {
@@ -97,7 +106,12 @@ impl Filter {
 
     /// Removes everything of the module, also what a dead daemon has left. Nothing there is no error.
     pub fn remove(&mut self) -> Result<(), FilterError> {
-        run(&self.nft, &["-f", "-"], &rules::removal(&self.table), limits::NFT)?;
+        run(
+            &self.nft,
+            &["-f", "-"],
+            &rules::removal(&self.table),
+            limits::NFT,
+        )?;
         self.chains.clear();
         Ok(())
     }
@@ -130,24 +144,40 @@ fn run(nft: &str, args: &[&str], input: &str, patience: Duration) -> Result<Stri
 }
 
 /// Tells the number of the process before it can do anything.
-fn run_as(nft: &str, args: &[&str], input: &str, patience: Duration, tell: impl FnOnce(u32)) -> Result<String, FilterError> {
-    let start = |why: io::Error| FilterError::Start { program: nft.to_owned(), why };
+fn run_as(
+    nft: &str,
+    args: &[&str],
+    input: &str,
+    patience: Duration,
+    tell: impl FnOnce(u32),
+) -> Result<String, FilterError> {
+    let start = |why: io::Error| FilterError::Start {
+        program: nft.to_owned(),
+        why,
+    };
     let mut command = Command::new(nft);
-    command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .args(args)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let mut child = command.spawn().map_err(|why| match why.kind() {
         io::ErrorKind::NotFound => FilterError::NoNft(nft.to_owned()),
         _ => start(why),
     })?;
     tell(child.id());
     let pipes = (child.stdin.take(), child.stdout.take(), child.stderr.take());
-    let (Some(mut to), Some(out), Some(err)) = pipes else { return Err(start(io::ErrorKind::BrokenPipe.into())) };
+    let (Some(mut to), Some(out), Some(err)) = pipes else {
+        return Err(start(io::ErrorKind::BrokenPipe.into()));
+    };
     std::thread::scope(|scope| {
         // A failed write is told by what nft says of it.
         scope.spawn(move || drop(to.write_all(input.as_bytes())));
         let out = scope.spawn(move || read(out));
         let err = scope.spawn(move || read(err));
         let ended = wait(&mut child, patience).map_err(start);
-        let text = |thread: std::thread::ScopedJoinHandle<'_, String>| thread.join().unwrap_or_default();
+        let text =
+            |thread: std::thread::ScopedJoinHandle<'_, String>| thread.join().unwrap_or_default();
         let (out, err) = (text(out), text(err));
         match ended? {
             Some(status) if status.success() => Ok(out),
@@ -184,13 +214,27 @@ fn wait(child: &mut Child, patience: Duration) -> io::Result<Option<ExitStatus>>
 /// nft names a word that it does not know by its place; whatever else goes wrong, the kernel said no.
 fn named(nft: &str, said: &str) -> FilterError {
     let said: String = said.trim().chars().take(limits::NFT_ERROR).collect();
-    let old = ["syntax error", "unknown", "unsupported", "Could not parse"].iter().any(|word| said.contains(word));
+    let old = ["syntax error", "unknown", "unsupported", "Could not parse"]
+        .iter()
+        .any(|word| said.contains(word));
     if !old {
         return FilterError::Kernel(said);
     }
-    let version = Command::new(nft).arg("--version").stdin(Stdio::null()).output();
-    let version = version.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default();
-    FilterError::TooOld { version: if version.is_empty() { nft.to_owned() } else { version }, said }
+    let version = Command::new(nft)
+        .arg("--version")
+        .stdin(Stdio::null())
+        .output();
+    let version = version
+        .map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+        .unwrap_or_default();
+    FilterError::TooOld {
+        version: if version.is_empty() {
+            nft.to_owned()
+        } else {
+            version
+        },
+        said,
+    }
 }
 
 /// What failed.
@@ -249,16 +293,30 @@ pub struct Loader {
 
 impl Loader {
     /// Takes over `filter`. The thread lives in the network namespace of the one that calls this.
-    pub fn start(filter: Filter, settings: Settings, locals: Vec<Local>) -> std::io::Result<Loader> {
+    pub fn start(
+        filter: Filter,
+        settings: Settings,
+        locals: Vec<Local>,
+    ) -> std::io::Result<Loader> {
         let (jobs, inbox) = channel();
         let (outbox, done) = channel();
         // It lives in this namespace as well, and ends soon after the other one.
         let (seen, table) = (jobs.clone(), filter.table().to_owned());
         let tell = move |what| seen.send(Job::Seen(what)).is_ok();
-        std::thread::Builder::new().name("farm-watch".into()).spawn(move || host::watch(&table, tell))?;
+        std::thread::Builder::new()
+            .name("farm-watch".into())
+            .spawn(move || host::watch(&table, tell))?;
         let name = "farm-filter".to_owned();
-        let thread = std::thread::Builder::new().name(name).spawn(move || work(filter, &settings, &locals, &inbox, &outbox))?;
-        Ok(Loader { jobs, done, thread, loading: false, renewing: false })
+        let thread = std::thread::Builder::new()
+            .name(name)
+            .spawn(move || work(filter, &settings, &locals, &inbox, &outbox))?;
+        Ok(Loader {
+            jobs,
+            done,
+            thread,
+            loading: false,
+            renewing: false,
+        })
     }
 
     /// Begins to load the rules of `plan`; not while others are being loaded.
@@ -277,7 +335,11 @@ impl Loader {
 
     /// The next result. While rules are being loaded it is waited for, but not for long.
     pub fn take(&mut self) -> Option<Done> {
-        let done = if self.loading { self.done.recv_timeout(limits::LOAD_WAIT).ok() } else { self.done.try_recv().ok() };
+        let done = if self.loading {
+            self.done.recv_timeout(limits::LOAD_WAIT).ok()
+        } else {
+            self.done.try_recv().ok()
+        };
         match &done {
             Some(Done::Loaded(..)) => self.loading = false,
             Some(Done::Renewed) => self.renewing = false,
@@ -294,8 +356,22 @@ impl Loader {
     }
 }
 
-fn work(filter: Filter, settings: &Settings, locals: &[Local], inbox: &Receiver<Job>, outbox: &Sender<Done>) -> Filter {
-    let mut desk = Desk { filter, settings, locals, noted: BTreeMap::new(), plan: None, broken: None, mended: None };
+fn work(
+    filter: Filter,
+    settings: &Settings,
+    locals: &[Local],
+    inbox: &Receiver<Job>,
+    outbox: &Sender<Done>,
+) -> Filter {
+    let mut desk = Desk {
+        filter,
+        settings,
+        locals,
+        noted: BTreeMap::new(),
+        plan: None,
+        broken: None,
+        mended: None,
+    };
     loop {
         let job = match desk.broken {
             Some(_) => inbox.recv_timeout(limits::RETRY),
@@ -304,7 +380,11 @@ fn work(filter: Filter, settings: &Settings, locals: &[Local], inbox: &Receiver<
         let done = match job {
             Ok(Job::Load(plan)) => Some(desk.load(plan)),
             Ok(Job::Renew) => {
-                let mended = desk.filter.renew(&rules::lease(settings)).err().and_then(|_| desk.mend());
+                let mended = desk
+                    .filter
+                    .renew(&rules::lease(settings))
+                    .err()
+                    .and_then(|_| desk.mend());
                 if outbox.send(Done::Renewed).is_err() {
                     break;
                 }
@@ -338,9 +418,17 @@ struct Desk<'a> {
 
 impl Desk<'_> {
     fn load(&mut self, plan: Plan) -> Done {
-        let other_run = |(member, joined): (&Member, &u64)| (self.noted.get(member) != Some(joined)).then_some(*member);
+        let other_run = |(member, joined): (&Member, &u64)| {
+            (self.noted.get(member) != Some(joined)).then_some(*member)
+        };
         let fresh = plan.joined.iter().filter_map(other_run).collect();
-        let loaded = self.filter.load(rules::rules(self.settings, self.locals, &plan, fresh, self.filter.chains()));
+        let loaded = self.filter.load(rules::rules(
+            self.settings,
+            self.locals,
+            &plan,
+            fresh,
+            self.filter.chains(),
+        ));
         if loaded.is_ok() {
             self.noted.extend(&plan.joined);
             self.plan = Some(plan.clone());
@@ -354,17 +442,24 @@ impl Desk<'_> {
             Seen::Places => self.locals.iter().all(host::is_there),
             Seen::Nothing => self.locals.iter().all(host::is_there) && self.has_rules(),
         };
-        let is_again = self.mended.is_some_and(|mended| mended.elapsed() < limits::RETRY);
+        let is_again = self
+            .mended
+            .is_some_and(|mended| mended.elapsed() < limits::RETRY);
         if !is_whole && is_again {
             // Who removes them always is not followed at his pace.
             self.broken.get_or_insert_default();
         }
-        if is_whole || is_again { None } else { self.mend() }
+        if is_whole || is_again {
+            None
+        } else {
+            self.mend()
+        }
     }
 
     /// Listing the rules would read all noted connections. Whoever answers ARP touches them all the time anyway.
     fn has_rules(&mut self) -> bool {
-        self.plan.as_ref().is_none_or(|plan| plan.arp) || self.filter.renew(&rules::touch(self.settings)).is_ok()
+        self.plan.as_ref().is_none_or(|plan| plan.arp)
+            || self.filter.renew(&rules::touch(self.settings)).is_ok()
     }
 
     /// The same rules again: connections that are still noted stay so. Rules first: an address without them is answered by everybody.
@@ -402,8 +497,14 @@ mod tests {
 
     #[test]
     fn a_missing_nft_says_what_to_install() {
-        let why = Filter::new("/nowhere/nft", "web").remove().unwrap_err().to_string();
-        assert!(why.contains("/nowhere/nft") && why.contains("apt install nftables"), "{why}");
+        let why = Filter::new("/nowhere/nft", "web")
+            .remove()
+            .unwrap_err()
+            .to_string();
+        assert!(
+            why.contains("/nowhere/nft") && why.contains("apt install nftables"),
+            "{why}"
+        );
     }
 
     #[test]
@@ -412,21 +513,34 @@ mod tests {
             "[ \"$1\" = --version ] && echo 'nftables v0.8.1 (Joe)' && exit 0\necho '/dev/stdin:3: Error: syntax error, unexpected jhash' >&2; exit 1",
         );
         let why = Filter::new(&nft, "web").remove().unwrap_err().to_string();
-        assert!(why.contains("nftables v0.8.1 (Joe)") && why.contains("1.0.6 or newer"), "{why}");
+        assert!(
+            why.contains("nftables v0.8.1 (Joe)") && why.contains("1.0.6 or newer"),
+            "{why}"
+        );
     }
 
     #[test]
     fn a_kernel_without_support_is_named() {
-        let (_dir, nft) = instead("cat >/dev/null; echo 'Error: Could not process rule: Operation not supported' >&2; exit 1");
+        let (_dir, nft) = instead(
+            "cat >/dev/null; echo 'Error: Could not process rule: Operation not supported' >&2; exit 1",
+        );
         let why = Filter::new(&nft, "web").remove().unwrap_err();
-        assert!(matches!(&why, FilterError::Kernel(said) if said.contains("Operation not supported")), "{why}");
+        assert!(
+            matches!(&why, FilterError::Kernel(said) if said.contains("Operation not supported")),
+            "{why}"
+        );
     }
 
     #[test]
     fn only_tables_of_dead_farms_are_stale() {
         let list = "table inet firewall\ntable netdev understudy_farm_old\ntable arp understudy_farm_old\ntable netdev understudy_farm_web";
-        let (dir, nft) = instead(&format!("[ \"$1\" = list ] && echo '{list}' && exit 0\ncat > $(dirname $0)/loaded"));
-        assert_eq!(remove_stale(&nft, &["web"]).unwrap(), ["understudy_farm_old"]);
+        let (dir, nft) = instead(&format!(
+            "[ \"$1\" = list ] && echo '{list}' && exit 0\ncat > $(dirname $0)/loaded"
+        ));
+        assert_eq!(
+            remove_stale(&nft, &["web"]).unwrap(),
+            ["understudy_farm_old"]
+        );
         let loaded = std::fs::read_to_string(dir.path().join("loaded")).unwrap();
         assert!(loaded.contains("delete table netdev understudy_farm_old"));
         assert!(!loaded.contains("web") && !loaded.contains("firewall"));

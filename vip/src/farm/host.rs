@@ -15,7 +15,9 @@ use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, Cac
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
-use rustix::net::{AddressFamily, Protocol, RecvFlags, SocketFlags, SocketType, bind, recv, socket_with, sockopt};
+use rustix::net::{
+    AddressFamily, Protocol, RecvFlags, SocketFlags, SocketType, bind, recv, socket_with, sockopt,
+};
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::io;
@@ -57,29 +59,55 @@ pub enum HostError {
 /// virtual addresses: none of them is the host's own.
 pub fn find(address: &VirtualAddress, ours: &[IpAddr]) -> Result<Local, HostError> {
     let interfaces = pnet_datalink::interfaces();
-    let no = |why: String| HostError::NoInterface { ip: address.ip, why };
+    let no = |why: String| HostError::NoInterface {
+        ip: address.ip,
+        why,
+    };
     let interface = match &address.interface {
-        Some(name) => {
-            interfaces.iter().find(|interface| interface.name == *name).ok_or_else(|| no(format!("there is no interface {name}")))?
-        }
+        Some(name) => interfaces
+            .iter()
+            .find(|interface| interface.name == *name)
+            .ok_or_else(|| no(format!("there is no interface {name}")))?,
         None => interfaces
             .iter()
-            .find(|interface| own(interface, address.ip, ours).iter().any(|own| same_network(*own, address.ip, address.prefix)))
-            .ok_or_else(|| no("no interface has an address in its subnet; name one with `interface`".to_owned()))?,
+            .find(|interface| {
+                own(interface, address.ip, ours)
+                    .iter()
+                    .any(|own| same_network(*own, address.ip, address.prefix))
+            })
+            .ok_or_else(|| {
+                no(
+                    "no interface has an address in its subnet; name one with `interface`"
+                        .to_owned(),
+                )
+            })?,
     };
-    let mac = interface.mac.filter(|mac| !mac.is_zero()).ok_or_else(|| no(format!("{} has no MAC address", interface.name)))?;
+    let mac = interface
+        .mac
+        .filter(|mac| !mac.is_zero())
+        .ok_or_else(|| no(format!("{} has no MAC address", interface.name)))?;
     let own = own(interface, address.ip, ours);
-    let node = own.iter().find(|own| same_network(**own, address.ip, address.prefix)).or(own.first()).copied();
+    let node = own
+        .iter()
+        .find(|own| same_network(**own, address.ip, address.prefix))
+        .or(own.first())
+        .copied();
     let node = node.ok_or_else(|| {
         no(format!("{} has no address of its own of the same family, which the node needs to ask for clients", interface.name))
     })?;
-    Ok(Local { ip: address.ip, interface: interface.name.clone(), mac: mac.octets(), node })
+    Ok(Local {
+        ip: address.ip,
+        interface: interface.name.clone(),
+        mac: mac.octets(),
+        node,
+    })
 }
 
 /// The host's own addresses there, of the family of `ip`.
 fn own(interface: &NetworkInterface, ip: IpAddr, ours: &[IpAddr]) -> Vec<IpAddr> {
     let all = interface.ips.iter().map(|network| network.ip());
-    all.filter(|own| own.is_ipv4() == ip.is_ipv4() && !ours.contains(own)).collect()
+    all.filter(|own| own.is_ipv4() == ip.is_ipv4() && !ours.contains(own))
+        .collect()
 }
 
 fn same_network(a: IpAddr, b: IpAddr, prefix: u8) -> bool {
@@ -87,25 +115,42 @@ fn same_network(a: IpAddr, b: IpAddr, prefix: u8) -> bool {
         IpAddr::V4(ip) => u128::from(u32::from(ip)) << 96,
         IpAddr::V6(ip) => u128::from(ip),
     };
-    let mask = if prefix == 0 { 0 } else { u128::MAX << (128 - u32::from(prefix)) };
+    let mask = if prefix == 0 {
+        0
+    } else {
+        u128::MAX << (128 - u32::from(prefix))
+    };
     a.is_ipv4() == b.is_ipv4() && bits(a) & mask == bits(b) & mask
 }
 
 /// Is the address on its interface?
 pub fn is_there(local: &Local) -> bool {
     let interfaces = pnet_datalink::interfaces();
-    interfaces.iter().any(|interface| interface.name == local.interface && interface.ips.iter().any(|network| network.ip() == local.ip))
+    interfaces.iter().any(|interface| {
+        interface.name == local.interface
+            && interface.ips.iter().any(|network| network.ip() == local.ip)
+    })
 }
 
 /// Puts it on its interface.
 pub fn add(local: &Local) -> Result<(), HostError> {
-    blocking(place(local))?.map_err(|why| HostError::Kernel { what: format!("{} cannot be put on {}", local.ip, local.interface), why })
+    blocking(place(local))?.map_err(|why| HostError::Kernel {
+        what: format!("{} cannot be put on {}", local.ip, local.interface),
+        why,
+    })
 }
 
 /// Takes it off. One that is not there is no error.
 pub fn remove(local: &Local) -> Result<(), HostError> {
-    let whole = Address { ip: local.ip, prefix: whole(local.ip), interface: local.interface.clone() };
-    let failed = |why: String| HostError::Kernel { what: format!("{} cannot be taken off {}", local.ip, local.interface), why };
+    let whole = Address {
+        ip: local.ip,
+        prefix: whole(local.ip),
+        interface: local.interface.clone(),
+    };
+    let failed = |why: String| HostError::Kernel {
+        what: format!("{} cannot be taken off {}", local.ip, local.interface),
+        why,
+    };
     blocking(async move { whole.remove().await.map_err(|why| why.to_string()) })?.map_err(failed)
 }
 
@@ -117,9 +162,22 @@ async fn place(local: &Local) -> Result<(), String> {
     let (connection, handle, _) = rtnetlink::new_connection().map_err(|why| why.to_string())?;
     let serving = tokio::spawn(connection);
     let done = async {
-        let mut links = std::pin::pin!(handle.link().get().match_name(local.interface.clone()).execute());
-        let link = links.try_next().await.map_err(|why| why.to_string())?.ok_or("there is no such interface")?;
-        let mut request = handle.address().add(link.header.index, local.ip, whole(local.ip)).replace();
+        let mut links = std::pin::pin!(
+            handle
+                .link()
+                .get()
+                .match_name(local.interface.clone())
+                .execute()
+        );
+        let link = links
+            .try_next()
+            .await
+            .map_err(|why| why.to_string())?
+            .ok_or("there is no such interface")?;
+        let mut request = handle
+            .address()
+            .add(link.header.index, local.ip, whole(local.ip))
+            .replace();
         if local.ip.is_ipv6() {
             let message = request.message_mut();
             message.header.flags.insert(AddressHeaderFlags::Nodad);
@@ -136,28 +194,48 @@ async fn place(local: &Local) -> Result<(), String> {
 
 /// Runs it on a thread of its own, so that it works wherever the caller stands, also inside a runtime.
 fn blocking<T: Send>(work: impl Future<Output = T> + Send) -> Result<T, HostError> {
-    let failed = |why: String| HostError::Kernel { what: "no runtime for the routing socket".to_owned(), why };
+    let failed = |why: String| HostError::Kernel {
+        what: "no runtime for the routing socket".to_owned(),
+        why,
+    };
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|why| why.to_string())?;
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .map_err(|why| why.to_string())?;
             Ok(runtime.block_on(work))
         });
-        thread.join().unwrap_or_else(|_| Err("its thread panicked".to_owned())).map_err(failed)
+        thread
+            .join()
+            .unwrap_or_else(|_| Err("its thread panicked".to_owned()))
+            .map_err(failed)
     })
 }
 
 /// Tells the network once that the address is here.
 pub fn announce(local: &Local) -> Result<(), HostError> {
-    let failed = |why: io::Error| HostError::Announce { ip: local.ip, interface: local.interface.clone(), why };
+    let failed = |why: io::Error| HostError::Announce {
+        ip: local.ip,
+        interface: local.interface.clone(),
+        why,
+    };
     let interfaces = pnet_datalink::interfaces();
-    let interface = interfaces.into_iter().find(|interface| interface.name == local.interface);
+    let interface = interfaces
+        .into_iter()
+        .find(|interface| interface.name == local.interface);
     let interface = interface.ok_or_else(|| failed(io::ErrorKind::NotFound.into()))?;
     // Opened for each time: a packet socket that stays open is given every frame that arrives.
     let channel = pnet_datalink::channel(&interface, Config::default()).map_err(failed)?;
-    let Channel::Ethernet(mut sender, _) = channel else { return Err(failed(io::ErrorKind::Unsupported.into())) };
+    let Channel::Ethernet(mut sender, _) = channel else {
+        return Err(failed(io::ErrorKind::Unsupported.into()));
+    };
     let mac = MacAddr::from(local.mac);
     for frame in announce::frames(local.ip, mac) {
-        sender.send_to(&frame, None).unwrap_or_else(|| Err(io::ErrorKind::OutOfMemory.into())).map_err(failed)?;
+        sender
+            .send_to(&frame, None)
+            .unwrap_or_else(|| Err(io::ErrorKind::OutOfMemory.into()))
+            .map_err(failed)?;
     }
     Ok(())
 }
@@ -173,7 +251,11 @@ pub struct FarmSchedule {
 impl FarmSchedule {
     /// From the beginning: the addresses came here, or somebody else may have announced them.
     pub fn start(&mut self, now: Duration) {
-        *self = FarmSchedule { since: Some(now), done: 0, last: now };
+        *self = FarmSchedule {
+            since: Some(now),
+            done: 0,
+            last: now,
+        };
     }
 
     /// They are not here any more.
@@ -183,13 +265,20 @@ impl FarmSchedule {
 
     /// Is one due? It is counted as done.
     pub fn due(&mut self, now: Duration) -> bool {
-        let Some(since) = self.since else { return false };
-        let next = ANNOUNCE_AT.get(self.done).map_or(self.last + ANNOUNCE_EVERY, |after| since + *after);
+        let Some(since) = self.since else {
+            return false;
+        };
+        let next = ANNOUNCE_AT
+            .get(self.done)
+            .map_or(self.last + ANNOUNCE_EVERY, |after| since + *after);
         if now < next {
             return false;
         }
         // What was missed by a late caller is not made up for.
-        self.done = ANNOUNCE_AT.iter().filter(|after| since + **after <= now).count();
+        self.done = ANNOUNCE_AT
+            .iter()
+            .filter(|after| since + **after <= now)
+            .count();
         self.last = now;
         true
     }
@@ -234,8 +323,15 @@ pub fn watch(table: &str, mut tell: impl FnMut(Seen) -> bool) {
     let mut buffer = vec![0; BUFFER];
     let mut looked = Instant::now();
     loop {
-        let mut fds: Vec<PollFd<'_>> = [&rules, &places].into_iter().flatten().map(|fd| PollFd::new(fd, PollFlags::IN)).collect();
-        let timeout = Timespec { tv_sec: limits::LOOK.as_secs() as i64, tv_nsec: limits::LOOK.subsec_nanos().into() };
+        let mut fds: Vec<PollFd<'_>> = [&rules, &places]
+            .into_iter()
+            .flatten()
+            .map(|fd| PollFd::new(fd, PollFlags::IN))
+            .collect();
+        let timeout = Timespec {
+            tv_sec: limits::LOOK.as_secs() as i64,
+            tv_nsec: limits::LOOK.subsec_nanos().into(),
+        };
         if !matches!(poll(&mut fds, Some(&timeout)), Ok(_) | Err(Errno::INTR)) {
             std::thread::sleep(limits::LOOK);
         }
@@ -244,9 +340,17 @@ pub fn watch(table: &str, mut tell: impl FnMut(Seen) -> bool) {
             looked = Instant::now();
         }
         let (mut by, mut moved) = (BTreeSet::new(), false);
-        drain(rules.as_ref(), &mut buffer, |message| by.extend(changer(message, table)));
-        drain(places.as_ref(), &mut buffer, |message| moved |= PLACES_KINDS.contains(&message.kind));
-        let seen = [(!by.is_empty()).then_some(Seen::Rules(by)), moved.then_some(Seen::Places), due.then_some(Seen::Nothing)];
+        drain(rules.as_ref(), &mut buffer, |message| {
+            by.extend(changer(message, table))
+        });
+        drain(places.as_ref(), &mut buffer, |message| {
+            moved |= PLACES_KINDS.contains(&message.kind)
+        });
+        let seen = [
+            (!by.is_empty()).then_some(Seen::Rules(by)),
+            moved.then_some(Seen::Places),
+            due.then_some(Seen::Nothing),
+        ];
         if !seen.into_iter().flatten().all(&mut tell) {
             return;
         }
@@ -256,7 +360,12 @@ pub fn watch(table: &str, mut tell: impl FnMut(Seen) -> bool) {
 fn listen(protocol: impl Into<Option<Protocol>>, groups: u32) -> Option<OwnedFd> {
     let open = || {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-        let fd = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol.into())?;
+        let fd = socket_with(
+            AddressFamily::NETLINK,
+            SocketType::RAW,
+            flags,
+            protocol.into(),
+        )?;
         // Without the right to a longer queue, the usual one.
         let _ = sockopt::set_socket_recv_buffer_size_force(&fd, QUEUE);
         bind(&fd, &SocketAddrNetlink::new(0, groups))?;
@@ -307,7 +416,8 @@ fn changer(message: Message<'_>, table: &str) -> Option<u32> {
         let length = usize::from(u16::from_ne_bytes([head[0], head[1]]));
         let value = attributes.get(4..length)?;
         if u16::from_ne_bytes([head[2], head[3]]) & 0x3fff == TABLE {
-            return (value.strip_suffix(&[0]).unwrap_or(value) == table.as_bytes()).then_some(message.from);
+            return (value.strip_suffix(&[0]).unwrap_or(value) == table.as_bytes())
+                .then_some(message.from);
         }
         attributes = attributes.get(length.next_multiple_of(4)..)?;
     }
@@ -321,7 +431,8 @@ mod tests {
 
     #[test]
     fn subnets_are_compared_by_their_prefix() {
-        let same = |a: &str, b: &str, prefix| same_network(a.parse().unwrap(), b.parse().unwrap(), prefix);
+        let same =
+            |a: &str, b: &str, prefix| same_network(a.parse().unwrap(), b.parse().unwrap(), prefix);
         assert!(same("10.0.0.1", "10.0.0.100", 24));
         assert!(!same("10.0.1.1", "10.0.0.100", 24));
         assert!(same("fd00::1", "fd00::64", 64));
@@ -332,12 +443,19 @@ mod tests {
     fn times(until: u64, step: u64) -> Vec<u64> {
         let mut schedule = FarmSchedule::default();
         schedule.start(Duration::from_millis(1_000));
-        (0..until / step).map(|n| 1_000 + n * step).filter(|now| schedule.due(Duration::from_millis(*now))).map(|now| now - 1_000).collect()
+        (0..until / step)
+            .map(|n| 1_000 + n * step)
+            .filter(|now| schedule.due(Duration::from_millis(*now)))
+            .map(|now| now - 1_000)
+            .collect()
     }
 
     #[test]
     fn at_once_soon_and_every_minute() {
-        assert_eq!(times(130_000, 10), [0, 50, 200, 1_000, 2_000, 62_000, 122_000]);
+        assert_eq!(
+            times(130_000, 10),
+            [0, 50, 200, 1_000, 2_000, 62_000, 122_000]
+        );
     }
 
     #[test]
@@ -357,19 +475,40 @@ mod tests {
     fn message(kind: u16, from: u32, name: &str) -> Vec<u8> {
         let mut value = name.as_bytes().to_vec();
         value.push(0);
-        let attribute = [&(4 + value.len() as u16).to_ne_bytes()[..], &TABLE.to_ne_bytes(), &value].concat();
+        let attribute = [
+            &(4 + value.len() as u16).to_ne_bytes()[..],
+            &TABLE.to_ne_bytes(),
+            &value,
+        ]
+        .concat();
         let length = HEADER + FAMILY + attribute.len();
-        let mut bytes =
-            [&(length as u32).to_ne_bytes()[..], &kind.to_ne_bytes(), &[0; 6], &from.to_ne_bytes(), &[5, 0, 0, 0], &attribute].concat();
+        let mut bytes = [
+            &(length as u32).to_ne_bytes()[..],
+            &kind.to_ne_bytes(),
+            &[0; 6],
+            &from.to_ne_bytes(),
+            &[5, 0, 0, 0],
+            &attribute,
+        ]
+        .concat();
         bytes.resize(length.next_multiple_of(4), 0);
         bytes
     }
 
     #[test]
     fn only_changes_of_the_own_table_are_told_with_who_made_them() {
-        let told = |bytes: &[u8]| messages(bytes).filter_map(|message| changer(message, "ours")).collect::<Vec<_>>();
+        let told = |bytes: &[u8]| {
+            messages(bytes)
+                .filter_map(|message| changer(message, "ours"))
+                .collect::<Vec<_>>()
+        };
         let (delete, element) = (NFTABLES << 8 | 2, NFTABLES << 8 | 14);
-        let all = [message(delete, 7, "ours"), message(delete, 8, "other"), message(element, 9, "ours"), message(delete, 10, "ours")];
+        let all = [
+            message(delete, 7, "ours"),
+            message(delete, 8, "other"),
+            message(element, 9, "ours"),
+            message(delete, 10, "ours"),
+        ];
         assert_eq!(told(&all.concat()), [7, 10]);
     }
 

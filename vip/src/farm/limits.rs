@@ -65,7 +65,12 @@ pub const OWN_CHANGES: usize = 64;
 pub const NFT_ERROR: usize = 2_000;
 
 /// When an address is announced, counted from the moment it came here; then every [`ANNOUNCE_EVERY`].
-pub const ANNOUNCE_AT: [Duration; 5] =
-    [Duration::ZERO, Duration::from_millis(50), Duration::from_millis(200), Duration::from_secs(1), Duration::from_secs(2)];
+pub const ANNOUNCE_AT: [Duration; 5] = [
+    Duration::ZERO,
+    Duration::from_millis(50),
+    Duration::from_millis(200),
+    Duration::from_secs(1),
+    Duration::from_secs(2),
+];
 /// Between announcements later on.
 pub const ANNOUNCE_EVERY: Duration = Duration::from_secs(60);

@@ -108,8 +108,19 @@ pub struct Membership {
 impl Membership {
     /// Server `me`, which starts now. `run` must differ from that of its earlier runs; `macs` are its MAC
     /// addresses for the virtual addresses, in their order; `settings` are checked ones.
-    pub fn new(settings: Settings, me: Member, run: u64, macs: Vec<Mac>, now: Duration) -> Membership {
-        let peers = settings.everybody().without(me).iter().map(|member| (member, Peer::default())).collect();
+    pub fn new(
+        settings: Settings,
+        me: Member,
+        run: u64,
+        macs: Vec<Mac>,
+        now: Duration,
+    ) -> Membership {
+        let peers = settings
+            .everybody()
+            .without(me)
+            .iter()
+            .map(|member| (member, Peer::default()))
+            .collect();
         Membership {
             shares: settings.shares(),
             settings,
@@ -140,7 +151,10 @@ impl Membership {
     pub fn hear(&mut self, beat: Beat, now: Duration) -> Result<(), BeatError> {
         beat.check(self.settings.servers.len(), self.macs.len())?;
         let Some(peer) = self.peers.get_mut(&beat.from) else {
-            return Err(BeatError::Refused(beat.from, "this server has the same name"));
+            return Err(BeatError::Refused(
+                beat.from,
+                "this server has the same name",
+            ));
         };
         if beat.digest != self.settings.digest() {
             let why = "its configuration of this farm differs";
@@ -151,7 +165,9 @@ impl Membership {
             return Ok(());
         }
         let was_connected = self.connected(beat.from, now);
-        let Some(peer) = self.peers.get_mut(&beat.from) else { return Ok(()) };
+        let Some(peer) = self.peers.get_mut(&beat.from) else {
+            return Ok(());
+        };
         let news = peer.take(&beat, now);
         let connected = self.connected(beat.from, now);
         for drain in &beat.drains {
@@ -191,7 +207,11 @@ impl Membership {
 
     /// The rules of `plan` are in force.
     pub fn loaded(&mut self, plan: Plan, now: Duration) {
-        if self.loaded.as_ref().is_none_or(|old| old.stamp != plan.stamp) {
+        if self
+            .loaded
+            .as_ref()
+            .is_none_or(|old| old.stamp != plan.stamp)
+        {
             self.next_beat = now;
         }
         self.loaded = Some(plan);
@@ -208,7 +228,11 @@ impl Membership {
     /// An operator's word: server `member` gets no new connections, or gets them again. All servers learn it.
     pub fn drain(&mut self, member: Member, drained: bool, now: Duration) {
         let number = self.drains.get(&member).map_or(0, |drain| drain.number);
-        self.learn(Drain { member, number: number.saturating_add(1), drained });
+        self.learn(Drain {
+            member,
+            number: number.saturating_add(1),
+            drained,
+        });
         self.next_beat = now;
     }
 
@@ -248,10 +272,18 @@ impl Membership {
                 None,
             );
         }
-        let Some(peer) = self.peers.get(&member) else { return (View::Lost, None) };
-        let in_map = self.map.as_ref().and_then(|map| map.seat(member)).is_some_and(|seat| seat.run == peer.run);
+        let Some(peer) = self.peers.get(&member) else {
+            return (View::Lost, None);
+        };
+        let in_map = self
+            .map
+            .as_ref()
+            .and_then(|map| map.seat(member))
+            .is_some_and(|seat| seat.run == peer.run);
         let view = match peer {
-            Peer { refused: Some(why), .. } => return (View::Refused, Some(why)),
+            Peer {
+                refused: Some(why), ..
+            } => return (View::Refused, Some(why)),
             _ if !self.hears(member, now) => View::Lost,
             Peer { leaving: true, .. } => View::Leaving,
             Peer { hears, .. } if !hears.has(self.me) => View::OneWay,
@@ -262,7 +294,10 @@ impl Membership {
     }
 
     fn learn(&mut self, drain: Drain) {
-        let known = self.drains.entry(drain.member).or_insert(Drain { number: 0, ..drain });
+        let known = self
+            .drains
+            .entry(drain.member)
+            .or_insert(Drain { number: 0, ..drain });
         // Of two words given at once on two servers, "drain" holds on all.
         if (drain.number, drain.drained) > (known.number, known.drained) {
             *known = drain;
@@ -276,11 +311,19 @@ impl Membership {
 
     /// Beats pass in both directions, and it does not stop.
     fn connected(&self, member: Member, now: Duration) -> bool {
-        self.hears(member, now) && self.peers.get(&member).is_some_and(|peer| peer.hears.has(self.me) && !peer.leaving)
+        self.hears(member, now)
+            && self
+                .peers
+                .get(&member)
+                .is_some_and(|peer| peer.hears.has(self.me) && !peer.leaving)
     }
 
     fn all_connected(&self, now: Duration) -> Members {
-        self.peers.keys().copied().filter(|member| self.connected(*member, now)).collect()
+        self.peers
+            .keys()
+            .copied()
+            .filter(|member| self.connected(*member, now))
+            .collect()
     }
 
     /// When two halves find each other, not all of them are heard at once; none is to be left out meanwhile.
@@ -289,8 +332,20 @@ impl Membership {
         for seat in map.seats.iter().filter(|seat| seat.member != self.me) {
             let serving = map.serving.has(seat.member);
             // An older map may know an older run.
-            if self.vouched.get(&seat.member).is_none_or(|known| known.stamp <= map.stamp || known.until <= now) {
-                self.vouched.insert(seat.member, Vouched { stamp: map.stamp, run: seat.run, serving, until });
+            if self
+                .vouched
+                .get(&seat.member)
+                .is_none_or(|known| known.stamp <= map.stamp || known.until <= now)
+            {
+                self.vouched.insert(
+                    seat.member,
+                    Vouched {
+                        stamp: map.stamp,
+                        run: seat.run,
+                        serving,
+                        until,
+                    },
+                );
             }
         }
     }
@@ -300,7 +355,12 @@ impl Membership {
         if map.stamp.by.0 == self.me {
             return;
         }
-        let known = |seat: &Seat| self.map.as_ref().and_then(|old| old.seat(seat.member)).is_some_and(|old| old.run == seat.run);
+        let known = |seat: &Seat| {
+            self.map
+                .as_ref()
+                .and_then(|old| old.seat(seat.member))
+                .is_some_and(|old| old.run == seat.run)
+        };
         let mut new = map.clone();
         new.seats.retain(|seat| !known(seat));
         self.vouch(&new, now);
@@ -310,16 +370,33 @@ impl Membership {
     fn counted_on(&self, member: Member, now: Duration) -> Option<&Vouched> {
         let peer = self.peers.get(&member).filter(|_| self.hears(member, now));
         // What it says itself later counts more; an earlier word may be that of an earlier run.
-        let later = |peer: &Peer, vouched: &Vouched| peer.heard.is_some_and(|heard| heard + self.settings.lost_after > vouched.until);
-        let denied = |vouched: &Vouched| peer.is_some_and(|peer| if peer.run == vouched.run { peer.leaving } else { later(peer, vouched) });
-        self.vouched.get(&member).filter(|vouched| now < vouched.until && !denied(vouched))
+        let later = |peer: &Peer, vouched: &Vouched| {
+            peer.heard
+                .is_some_and(|heard| heard + self.settings.lost_after > vouched.until)
+        };
+        let denied = |vouched: &Vouched| {
+            peer.is_some_and(|peer| {
+                if peer.run == vouched.run {
+                    peer.leaving
+                } else {
+                    later(peer, vouched)
+                }
+            })
+        };
+        self.vouched
+            .get(&member)
+            .filter(|vouched| now < vouched.until && !denied(vouched))
     }
 
     /// After a pause of our own, others are not silent: their beats are still in the socket.
     fn forgive_own_pause(&mut self, now: Duration) {
         let pause = now.saturating_sub(self.last_tick);
         if pause > self.settings.lost_after / 2 {
-            for heard in self.peers.values_mut().filter_map(|peer| peer.heard.as_mut()) {
+            for heard in self
+                .peers
+                .values_mut()
+                .filter_map(|peer| peer.heard.as_mut())
+            {
                 *heard += pause;
             }
         }
@@ -328,9 +405,16 @@ impl Membership {
 
     /// A server that has just started listens first: it may be the only one that does not know the map.
     fn settle(&mut self, now: Duration) {
-        let alone = || !self.all_connected(now).iter().any(|member| !self.peers[&member].joining);
+        let alone = || {
+            !self
+                .all_connected(now)
+                .iter()
+                .any(|member| !self.peers[&member].joining)
+        };
         let waited = now.saturating_sub(self.started) >= self.settings.lost_after;
-        if self.joining && (self.map.as_ref().is_some_and(|map| self.seated(map)) || waited && alone()) {
+        if self.joining
+            && (self.map.as_ref().is_some_and(|map| self.seated(map)) || waited && alone())
+        {
             self.joining = false;
             self.next_beat = now;
         }
@@ -343,26 +427,45 @@ impl Membership {
     /// The lowest settled server among this one and its direct connections.
     fn lowest(&self, now: Duration) -> Option<Member> {
         let mine = (!self.joining && !self.leaving).then_some(self.me);
-        let settled = self.all_connected(now).iter().filter(|member| !self.peers[member].joining);
+        let settled = self
+            .all_connected(now)
+            .iter()
+            .filter(|member| !self.peers[member].joining);
         settled.chain(mine).min()
     }
 
     /// Does this server make maps? Not where one that it talks with talks with a lower one: two servers that
     /// hear others and not each other would make maps against each other for ever.
     fn leads(&self, now: Duration) -> bool {
-        let theirs = self.all_connected(now).iter().filter_map(|member| self.peers[&member].lowest);
+        let theirs = self
+            .all_connected(now)
+            .iter()
+            .filter_map(|member| self.peers[&member].lowest);
         !self.joining && !self.leaving && theirs.chain(self.lowest(now)).min() == Some(self.me)
     }
 
     fn lead(&mut self, now: Duration) {
         let connected = self.all_connected(now).with(self.me);
-        let vouched = self.vouched.keys().copied().filter(|member| self.counted_on(*member, now).is_some());
+        let vouched = self
+            .vouched
+            .keys()
+            .copied()
+            .filter(|member| self.counted_on(*member, now).is_some());
         let live: Members = connected.iter().chain(vouched).collect();
-        let counted_on = |member: Member| self.counted_on(member, now).filter(|_| !connected.has(member));
-        let serves = |member: &Member| counted_on(*member).map_or_else(|| self.serves(*member), |vouched| vouched.serving);
+        let counted_on = |member: Member| {
+            self.counted_on(member, now)
+                .filter(|_| !connected.has(member))
+        };
+        let serves = |member: &Member| {
+            counted_on(*member).map_or_else(|| self.serves(*member), |vouched| vouched.serving)
+        };
         let serving: Members = live.iter().filter(serves).collect();
         let old = self.map.clone().unwrap_or_default();
-        let arp = old.arp.filter(|member| live.has(*member)).or(serving.lowest()).or(live.lowest());
+        let arp = old
+            .arp
+            .filter(|member| live.has(*member))
+            .or(serving.lowest())
+            .or(live.lowest());
         let run_of = |member: Member| match counted_on(member) {
             Some(vouched) => vouched.run,
             None if member == self.me => self.run,
@@ -371,18 +474,38 @@ impl Membership {
         let epoch = old.stamp.epoch + 1;
         let seat = |member: Member| {
             let run = run_of(member);
-            Seat { member, run, joined: self.joined.get(&(member, run)).copied().unwrap_or(epoch) }
+            Seat {
+                member,
+                run,
+                joined: self.joined.get(&(member, run)).copied().unwrap_or(epoch),
+            }
         };
         let seats: Vec<Seat> = live.iter().map(seat).collect();
         if (old.arp, old.serving, &old.seats) == (arp, serving, &seats) || epoch > limits::EPOCH {
             return;
         }
-        let stamp = Stamp { epoch, by: Reverse(self.me) };
-        self.adopt(Map { stamp, arp, serving, seats, former: self.former.clone() }, now);
+        let stamp = Stamp {
+            epoch,
+            by: Reverse(self.me),
+        };
+        self.adopt(
+            Map {
+                stamp,
+                arp,
+                serving,
+                seats,
+                former: self.former.clone(),
+            },
+            now,
+        );
     }
 
     fn serves(&self, member: Member) -> bool {
-        let up = if member == self.me { self.up } else { self.peers[&member].up };
+        let up = if member == self.me {
+            self.up
+        } else {
+            self.peers[&member].up
+        };
         up && !self.is_drained(member) && self.settings.can_serve(member)
     }
 
@@ -390,14 +513,22 @@ impl Membership {
     fn adopt(&mut self, map: Map, now: Duration) {
         remember(&mut self.former, &map, limits::FORMER);
         for seat in &map.seats {
-            let known = self.joined.entry((seat.member, seat.run)).or_insert(seat.joined);
+            let known = self
+                .joined
+                .entry((seat.member, seat.run))
+                .or_insert(seat.joined);
             *known = seat.joined.min(*known);
         }
         // Runs that were not heard here yet are known from the map only.
         let (peers, run) = (&self.peers, self.run);
-        let current = |member: Member, of: u64| of == peers.get(&member).map_or(run, |peer| peer.run);
-        self.joined.retain(|(member, of), _| current(*member, *of) || map.seat(*member).is_some_and(|seat| seat.run == *of));
-        if self.map.as_ref().is_none_or(|old| map.stamp > old.stamp) && !self.waits_for_better(&map, now) {
+        let current =
+            |member: Member, of: u64| of == peers.get(&member).map_or(run, |peer| peer.run);
+        self.joined.retain(|(member, of), _| {
+            current(*member, *of) || map.seat(*member).is_some_and(|seat| seat.run == *of)
+        });
+        if self.map.as_ref().is_none_or(|old| map.stamp > old.stamp)
+            && !self.waits_for_better(&map, now)
+        {
             self.vouch_for_new(&map, now);
             self.map = Some(map);
             self.adopted = now;
@@ -409,7 +540,10 @@ impl Membership {
     /// A map of the other half of a split farm does not know this server, and gives its connections to others. The
     /// one that makes maps hears this server now, and is given the time to make the next one.
     fn waits_for_better(&mut self, map: &Map, now: Duration) -> bool {
-        if self.seated(map) || !self.map.as_ref().is_some_and(|map| self.seated(map)) || self.leads(now) {
+        if self.seated(map)
+            || !self.map.as_ref().is_some_and(|map| self.seated(map))
+            || self.leads(now)
+        {
             return false;
         }
         let since = *self.left_out.get_or_insert(now);
@@ -419,7 +553,9 @@ impl Membership {
     fn plan(&mut self, now: Duration) -> Option<&Plan> {
         let map = self.map.as_ref()?;
         let known = self.known(map, now);
-        let made_from = |planned: &&(Map, Vec<Former>, Known, Plan)| planned.0 == *map && planned.1 == self.former && planned.2 == known;
+        let made_from = |planned: &&(Map, Vec<Former>, Known, Plan)| {
+            planned.0 == *map && planned.1 == self.former && planned.2 == known
+        };
         if self.planned.as_ref().filter(made_from).is_none() {
             let plan = Plan::new(&self.shares, map, &self.former, self.me, known.clone());
             self.planned = Some((map.clone(), self.former.clone(), known, plan));
@@ -428,11 +564,18 @@ impl Membership {
     }
 
     fn known(&self, map: &Map, now: Duration) -> Known {
-        let mut known = Known { seated: self.seated(map), macs: BTreeMap::new(), dropped: Members::NONE };
+        let mut known = Known {
+            seated: self.seated(map),
+            macs: BTreeMap::new(),
+            dropped: Members::NONE,
+        };
         // Who is not heard here is heard by the one that made the map, and has had the time to load it.
         let overdue = now.saturating_sub(self.adopted) >= self.settings.lost_after;
         for seat in map.seats.iter().filter(|seat| seat.member != self.me) {
-            let peer = self.peers.get(&seat.member).filter(|peer| peer.run == seat.run);
+            let peer = self
+                .peers
+                .get(&seat.member)
+                .filter(|peer| peer.run == seat.run);
             if let Some(peer) = peer.filter(|peer| peer.macs.len() == self.macs.len()) {
                 known.macs.insert(seat.member, peer.macs.clone());
             }
@@ -455,9 +598,17 @@ impl Membership {
             joining: self.joining,
             leaving: self.leaving,
             up: self.up,
-            hears: self.peers.keys().copied().filter(|member| self.hears(*member, now)).collect(),
+            hears: self
+                .peers
+                .keys()
+                .copied()
+                .filter(|member| self.hears(*member, now))
+                .collect(),
             lowest: self.lowest(now),
-            loaded: self.loaded.as_ref().map_or(Stamp::default(), |plan| plan.stamp),
+            loaded: self
+                .loaded
+                .as_ref()
+                .map_or(Stamp::default(), |plan| plan.stamp),
             macs: self.macs.clone(),
             drains: self.drains.values().copied().collect(),
             map: self.map.clone(),
@@ -471,7 +622,9 @@ impl Peer {
         if beat.run == self.run {
             return beat.number > self.number;
         }
-        let silent = self.heard.is_none_or(|heard| now.saturating_sub(heard) >= limits::RUN_SILENT);
+        let silent = self
+            .heard
+            .is_none_or(|heard| now.saturating_sub(heard) >= limits::RUN_SILENT);
         silent && !self.past_runs.contains(&beat.run)
     }
 

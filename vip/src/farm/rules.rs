@@ -66,14 +66,22 @@ pub fn table(module: &str) -> String {
 
 /// Removes all tables called `table`, also when there are none.
 pub fn removal(table: &str) -> String {
-    FAMILIES.iter().map(|family| format!("table {family} {table} {{\n}}\ndelete table {family} {table}\n")).collect()
+    FAMILIES
+        .iter()
+        .map(|family| format!("table {family} {table} {{\n}}\ndelete table {family} {table}\n"))
+        .collect()
 }
 
 /// ARP is answered only while the daemon says so again and again: a host whose daemon died must not answer beside
 /// the one that took over. The lease is over before a silent server is lost.
 pub fn lease(settings: &Settings) -> String {
-    let (table, time) = (table(&settings.module), (settings.lost_after * 2 / 3).as_millis());
-    format!("flush set netdev {table} {ALIVE}\nadd element netdev {table} {ALIVE} {{ arp timeout {time}ms, ip6 timeout {time}ms }}\n")
+    let (table, time) = (
+        table(&settings.module),
+        (settings.lost_after * 2 / 3).as_millis(),
+    );
+    format!(
+        "flush set netdev {table} {ALIVE}\nadd element netdev {table} {ALIVE} {{ arp timeout {time}ms, ip6 timeout {time}ms }}\n"
+    )
 }
 
 /// Changes nothing on a server that does not answer ARP, and fails when the rules are gone.
@@ -88,7 +96,13 @@ pub fn closed(settings: &Settings, locals: &[Local]) -> Rules {
 
 /// The rules for `plan`; `fresh` are servers whose noted connections are those of an earlier run, and over; `old` are
 /// the chains that are there.
-pub fn rules(settings: &Settings, locals: &[Local], plan: &Plan, fresh: Members, old: &BTreeSet<String>) -> Rules {
+pub fn rules(
+    settings: &Settings,
+    locals: &[Local],
+    plan: &Plan,
+    fresh: Members,
+    old: &BTreeSet<String>,
+) -> Rules {
     Text::new(settings, locals, Some(plan)).finish(fresh, old)
 }
 
@@ -126,12 +140,21 @@ struct Text<'a> {
 
 impl<'a> Text<'a> {
     fn new(settings: &'a Settings, locals: &'a [Local], plan: Option<&'a Plan>) -> Text<'a> {
-        Text { settings, locals, plan, chains: BTreeSet::new(), body: String::new() }
+        Text {
+            settings,
+            locals,
+            plan,
+            chains: BTreeSet::new(),
+            body: String::new(),
+        }
     }
 
     fn finish(mut self, fresh: Members, old: &BTreeSet<String>) -> Rules {
         if self.plan.is_some() {
-            let _ = writeln!(self.body, "  set {ALIVE} {{ type ether_type; flags timeout; }}");
+            let _ = writeln!(
+                self.body,
+                "  set {ALIVE} {{ type ether_type; flags timeout; }}"
+            );
             self.sets();
             self.notes();
         }
@@ -141,7 +164,10 @@ impl<'a> Text<'a> {
         let table = table(&self.settings.module);
         let mut text = String::new();
         for family in FAMILIES {
-            let _ = writeln!(text, "table {family} {table} {{\n}}\nflush table {family} {table}");
+            let _ = writeln!(
+                text,
+                "table {family} {table} {{\n}}\nflush table {family} {table}"
+            );
         }
         for chain in old.difference(&self.chains) {
             let _ = writeln!(text, "delete chain netdev {table} {chain}");
@@ -154,7 +180,10 @@ impl<'a> Text<'a> {
         if self.plan.is_some_and(|plan| plan.arp) {
             text.push_str(&lease(self.settings));
         }
-        Rules { text, chains: self.chains }
+        Rules {
+            text,
+            chains: self.chains,
+        }
     }
 
     /// A chain of the netdev table. Chains that are jumped to must be written before.
@@ -173,14 +202,24 @@ impl<'a> Text<'a> {
         let mut text = String::new();
         for family in [Family::V4, Family::V6] {
             let mut lines = String::new();
-            for local in self.locals.iter().filter(|local| Family::of(local.ip) == family) {
+            for local in self
+                .locals
+                .iter()
+                .filter(|local| Family::of(local.ip) == family)
+            {
                 let (interface, ip, node) = (&local.interface, local.ip, local.node);
                 let _ = match family {
                     Family::V4 => {
-                        writeln!(lines, "    oifname \"{interface}\" arp operation request arp saddr ip {ip} arp saddr ip set {node}")
+                        writeln!(
+                            lines,
+                            "    oifname \"{interface}\" arp operation request arp saddr ip {ip} arp saddr ip set {node}"
+                        )
                     }
                     Family::V6 => {
-                        writeln!(lines, "    oifname \"{interface}\" icmpv6 type nd-neighbor-solicit ip6 saddr {ip} ip6 saddr set {node}")
+                        writeln!(
+                            lines,
+                            "    oifname \"{interface}\" icmpv6 type nd-neighbor-solicit ip6 saddr {ip} ip6 saddr set {node}"
+                        )
                     }
                 };
             }
@@ -197,17 +236,26 @@ impl<'a> Text<'a> {
 
     /// Families that have an address.
     fn families(&self) -> BTreeSet<Family> {
-        self.locals.iter().map(|local| Family::of(local.ip)).collect()
+        self.locals
+            .iter()
+            .map(|local| Family::of(local.ip))
+            .collect()
     }
 
     /// Protocols that have a rule.
     fn protocols(&self) -> BTreeSet<Protocol> {
-        self.settings.rules.iter().map(|rule| rule.protocol).collect()
+        self.settings
+            .rules
+            .iter()
+            .map(|rule| rule.protocol)
+            .collect()
     }
 
     /// All servers that packets may go to: the living ones.
     fn targets(&self) -> Vec<Member> {
-        let Some(plan) = self.plan else { return Vec::new() };
+        let Some(plan) = self.plan else {
+            return Vec::new();
+        };
         let mut targets: Vec<Member> = plan.others.keys().copied().chain([plan.me]).collect();
         targets.sort_unstable();
         targets
@@ -228,18 +276,41 @@ impl Text<'_> {
                     Protocol::Tcp => (family, limits::TCP_FLOW),
                     Protocol::Udp => (family, limits::UDP_FLOW),
                 };
-                let kind = if address == Family::V4 { "ipv4_addr" } else { "ipv6_addr" };
-                let set = format!("type {kind} . {kind} . inet_service . inet_service; flags dynamic,timeout");
+                let kind = if address == Family::V4 {
+                    "ipv4_addr"
+                } else {
+                    "ipv6_addr"
+                };
+                let set = format!(
+                    "type {kind} . {kind} . inet_service . inet_service; flags dynamic,timeout"
+                );
                 for member in &servers {
-                    self.set(&flow(family, protocol, *member), &format!("{set}; timeout {timeout}; size {}", limits::FLOWS));
+                    self.set(
+                        &flow(family, protocol, *member),
+                        &format!("{set}; timeout {timeout}; size {}", limits::FLOWS),
+                    );
                 }
                 if protocol == Protocol::Tcp {
-                    self.set(&closing(family), &format!("{set}; timeout {}; size {}", limits::TCP_CLOSING, limits::FLOWS));
+                    self.set(
+                        &closing(family),
+                        &format!(
+                            "{set}; timeout {}; size {}",
+                            limits::TCP_CLOSING,
+                            limits::FLOWS
+                        ),
+                    );
                 }
             }
             let packet = format!("typeof {}; flags dynamic,timeout", packet(family));
             for member in &servers {
-                self.set(&fragments(family, *member), &format!("{packet}; timeout {}; size {}", limits::FRAGMENTS, limits::FRAGMENTED));
+                self.set(
+                    &fragments(family, *member),
+                    &format!(
+                        "{packet}; timeout {}; size {}",
+                        limits::FRAGMENTS,
+                        limits::FRAGMENTED
+                    ),
+                );
             }
         }
     }
@@ -247,7 +318,11 @@ impl Text<'_> {
     /// The sets of connections at `member`.
     fn flows(&self, member: Member) -> Vec<String> {
         let protocols = self.protocols();
-        let of = |family| protocols.iter().map(move |protocol| flow(family, *protocol, member));
+        let of = |family| {
+            protocols
+                .iter()
+                .map(move |protocol| flow(family, *protocol, member))
+        };
         self.families().into_iter().flat_map(of).collect()
     }
 
@@ -344,8 +419,16 @@ impl Text<'_> {
             lines.extend(self.errors(leg, &local, plan));
         }
         for (number, rule) in self.settings.rules.iter().enumerate() {
-            let verdict = if self.plan.is_some() { format!("goto a{leg}r{number}") } else { "drop".to_owned() };
-            lines.push(format!("{} dport {} {verdict}", rule.protocol.name(), rule.port));
+            let verdict = if self.plan.is_some() {
+                format!("goto a{leg}r{number}")
+            } else {
+                "drop".to_owned()
+            };
+            lines.push(format!(
+                "{} dport {} {verdict}",
+                rule.protocol.name(),
+                rule.port
+            ));
         }
         self.chain(&format!("a{leg}"), &lines);
         self.entrance(leg, &local);
@@ -353,7 +436,10 @@ impl Text<'_> {
 
     /// The hook: ARP and neighbour discovery first, then what is for this host and for the address.
     fn entrance(&mut self, leg: usize, local: &Local) {
-        let mut lines = vec![format!("type filter hook ingress device \"{}\" priority -500; policy accept;", local.interface)];
+        let mut lines = vec![format!(
+            "type filter hook ingress device \"{}\" priority -500; policy accept;",
+            local.interface
+        )];
         let [question, announcement] = asked(local.ip);
         if self.plan.is_some_and(|plan| plan.arp) {
             lines.push(format!("{question} meta protocol != @{ALIVE} drop"));
@@ -361,7 +447,11 @@ impl Text<'_> {
             lines.extend([format!("{question} drop"), format!("{announcement} drop")]);
         }
         lines.push("meta pkttype != host accept".to_owned());
-        lines.push(format!("{} daddr {} goto a{leg}", Family::of(local.ip).word(), local.ip));
+        lines.push(format!(
+            "{} daddr {} goto a{leg}",
+            Family::of(local.ip).word(),
+            local.ip
+        ));
         self.chain(&format!("a{leg}_in"), &lines);
     }
 
@@ -370,13 +460,30 @@ impl Text<'_> {
         let family = Family::of(local.ip);
         for (member, macs) in &plan.others {
             let Some(to) = macs.get(leg) else { continue };
-            let first = format!("{} update @{} {{ {} }}", first_fragment(family), fragments(family, *member), packet(family));
-            let send = format!("ether daddr set {} ether saddr set {} fwd to \"{}\"", mac(*to), mac(local.mac), local.interface);
+            let first = format!(
+                "{} update @{} {{ {} }}",
+                first_fragment(family),
+                fragments(family, *member),
+                packet(family)
+            );
+            let send = format!(
+                "ether daddr set {} ether saddr set {} fwd to \"{}\"",
+                mac(*to),
+                mac(local.mac),
+                local.interface
+            );
             self.chain(&format!("a{leg}_to{member}"), &[first, send]);
         }
-        let mut lines: Vec<String> = directed(leg, plan).map(|from| format!("{from} accept")).into_iter().collect();
+        let mut lines: Vec<String> = directed(leg, plan)
+            .map(|from| format!("{from} accept"))
+            .into_iter()
+            .collect();
         for member in plan.others.keys() {
-            lines.push(format!("{} @{} goto a{leg}_to{member}", packet(family), fragments(family, *member)));
+            lines.push(format!(
+                "{} @{} goto a{leg}_to{member}",
+                packet(family),
+                fragments(family, *member)
+            ));
         }
         lines.push("accept".to_owned());
         self.chain(&format!("a{leg}_later"), &lines);
@@ -386,7 +493,10 @@ impl Text<'_> {
     /// the connection believes it.
     fn errors(&mut self, leg: usize, local: &Local, plan: &Plan) -> Option<String> {
         let from = directed(leg, plan)?;
-        let mut lines = vec![format!("{from} accept"), "limit rate over 1000/second burst 1000 packets accept".to_owned()];
+        let mut lines = vec![
+            format!("{from} accept"),
+            "limit rate over 1000/second burst 1000 packets accept".to_owned(),
+        ];
         for member in plan.others.keys() {
             lines.push(copy(leg, *member, local, plan));
         }
@@ -395,7 +505,9 @@ impl Text<'_> {
         self.chain(&name, &lines);
         Some(match local.ip {
             IpAddr::V4(_) => format!("icmp type destination-unreachable goto {name}"),
-            IpAddr::V6(_) => format!("icmpv6 type {{ destination-unreachable, packet-too-big }} goto {name}"),
+            IpAddr::V6(_) => {
+                format!("icmpv6 type {{ destination-unreachable, packet-too-big }} goto {name}")
+            }
         })
     }
 
@@ -408,10 +520,19 @@ impl Text<'_> {
         self.here(&name, family, rule, plan, &hash);
         let me = plan.me;
         for member in plan.others.keys() {
-            let lines = [format!("jump {}", note(family, rule.protocol, *member)), format!("goto a{leg}_to{member}")];
+            let lines = [
+                format!("jump {}", note(family, rule.protocol, *member)),
+                format!("goto a{leg}_to{member}"),
+            ];
             self.chain(&format!("{name}_to{member}"), &lines);
         }
-        let go = |member: Member| if member == me { format!("goto {name}_here") } else { format!("goto {name}_to{member}") };
+        let go = |member: Member| {
+            if member == me {
+                format!("goto {name}_here")
+            } else {
+                format!("goto {name}_to{member}")
+            }
+        };
         let mut doubtful: BTreeMap<(Option<Member>, Members), String> = BTreeMap::new();
         let mut branches = Vec::new();
         for run in &plan.runs {
@@ -419,17 +540,31 @@ impl Text<'_> {
                 Some(owner) if run.former.is_empty() => go(owner),
                 _ => {
                     let next = doubtful.len();
-                    let chain = doubtful.entry((run.owner, run.former)).or_insert_with(|| format!("{name}_either{next}"));
+                    let chain = doubtful
+                        .entry((run.owner, run.former))
+                        .or_insert_with(|| format!("{name}_either{next}"));
                     format!("goto {chain}")
                 }
             };
             branches.push((run.from, run.to, verdict));
         }
         for ((owner, former), chain) in &doubtful {
-            let lines = either(leg, rule.protocol, family, *owner, *former, plan, &local, &go);
+            let lines = either(
+                leg,
+                rule.protocol,
+                family,
+                *owner,
+                *former,
+                plan,
+                &local,
+                &go,
+            );
             self.chain(chain, &lines);
         }
-        let mut lines: Vec<String> = directed(leg, plan).map(|from| format!("{from} goto {name}_here")).into_iter().collect();
+        let mut lines: Vec<String> = directed(leg, plan)
+            .map(|from| format!("{from} goto {name}_here"))
+            .into_iter()
+            .collect();
         lines.extend(branch(&hash, &branches));
         lines.push("drop".to_owned());
         self.chain(&name, &lines);
@@ -439,11 +574,25 @@ impl Text<'_> {
     fn here(&mut self, name: &str, family: Family, rule: &Rule, plan: &Plan, hash: &str) {
         let (protocol, me) = (rule.protocol, plan.me);
         let take = format!("{name}_take");
-        self.chain(&take, &[format!("jump {}", note(family, protocol, me)), "accept".to_owned()]);
-        let accepting: Vec<_> = plan.accepting.iter().map(|(from, to)| (*from, *to, format!("goto {take}"))).collect();
+        self.chain(
+            &take,
+            &[
+                format!("jump {}", note(family, protocol, me)),
+                "accept".to_owned(),
+            ],
+        );
+        let accepting: Vec<_> = plan
+            .accepting
+            .iter()
+            .map(|(from, to)| (*from, *to, format!("goto {take}")))
+            .collect();
         let mut new: Vec<String> = branch(hash, &accepting).into_iter().collect();
         new.push("drop".to_owned());
-        let known = format!("{} @{} goto {take}", key(family, protocol), flow(family, protocol, me));
+        let known = format!(
+            "{} @{} goto {take}",
+            key(family, protocol),
+            flow(family, protocol, me)
+        );
         let mut lines = Vec::new();
         match protocol {
             Protocol::Tcp => {
@@ -452,7 +601,10 @@ impl Text<'_> {
                 lines.push(known);
                 // Where nobody else may know it the kernel answers: it has it, or nobody has. The other way round a packet that
                 // the kernel looks up while it changes rules, and then finds nothing for, would be answered with RST.
-                let certain: Vec<_> = certain(plan).into_iter().map(|(from, to)| (from, to, format!("goto {take}"))).collect();
+                let certain: Vec<_> = certain(plan)
+                    .into_iter()
+                    .map(|(from, to)| (from, to, format!("goto {take}")))
+                    .collect();
                 lines.extend(branch(hash, &certain));
                 lines.push("drop".to_owned());
             }
@@ -478,7 +630,10 @@ fn certain(plan: &Plan) -> Vec<(u32, u32)> {
 
 /// A bucket with former owners: known connections stay, new ones go to the owner, and a packet of a connection
 /// that this server does not know (it has not directed it so far) goes to all that might.
-#[expect(clippy::too_many_arguments, reason = "all of them name the one place the chain is in")]
+#[expect(
+    clippy::too_many_arguments,
+    reason = "all of them name the one place the chain is in"
+)]
 fn either(
     leg: usize,
     protocol: Protocol,
@@ -494,13 +649,25 @@ fn either(
     let mut lines = Vec::new();
     if protocol == Protocol::Tcp {
         // A client's port may be used again: what is noted of its earlier connection elsewhere is over.
-        for member in owner.map_or(candidates, |owner| candidates.without(owner)).iter() {
-            lines.push(format!("{OPENS} delete @{} {{ {} }}", flow(family, protocol, member), key(family, protocol)));
+        for member in owner
+            .map_or(candidates, |owner| candidates.without(owner))
+            .iter()
+        {
+            lines.push(format!(
+                "{OPENS} delete @{} {{ {} }}",
+                flow(family, protocol, member),
+                key(family, protocol)
+            ));
         }
         lines.push(format!("{OPENS} {new}"));
     }
     for member in candidates.iter() {
-        lines.push(format!("{} @{} {}", key(family, protocol), flow(family, protocol, member), go(member)));
+        lines.push(format!(
+            "{} @{} {}",
+            key(family, protocol),
+            flow(family, protocol, member),
+            go(member)
+        ));
     }
     if protocol == Protocol::Udp {
         lines.push(new);
@@ -518,13 +685,28 @@ fn either(
 
 /// Sends a copy of the frame to `member`.
 fn copy(leg: usize, member: Member, local: &Local, plan: &Plan) -> String {
-    let to = plan.others.get(&member).and_then(|macs| macs.get(leg)).copied().unwrap_or(local.mac);
-    format!("ether daddr set {} ether saddr set {} dup to \"{}\"", mac(to), mac(local.mac), local.interface)
+    let to = plan
+        .others
+        .get(&member)
+        .and_then(|macs| macs.get(leg))
+        .copied()
+        .unwrap_or(local.mac);
+    format!(
+        "ether daddr set {} ether saddr set {} dup to \"{}\"",
+        mac(to),
+        mac(local.mac),
+        local.interface
+    )
 }
 
 /// Matches frames that another living server has directed.
 fn directed(leg: usize, plan: &Plan) -> Option<String> {
-    let macs: Vec<String> = plan.others.values().filter_map(|macs| macs.get(leg)).map(|address| mac(*address)).collect();
+    let macs: Vec<String> = plan
+        .others
+        .values()
+        .filter_map(|macs| macs.get(leg))
+        .map(|address| mac(*address))
+        .collect();
     (!macs.is_empty()).then(|| format!("ether saddr {{ {} }}", macs.join(", ")))
 }
 
@@ -537,8 +719,17 @@ fn branch(hash: &str, branches: &[(u32, u32, String)]) -> Option<String> {
             _ => joined.push((*from, *to, verdict)),
         }
     }
-    let range = |from: u32, to: u32| if from == to { from.to_string() } else { format!("{from}-{to}") };
-    let elements: Vec<String> = joined.iter().map(|(from, to, verdict)| format!("{} : {verdict}", range(*from, *to))).collect();
+    let range = |from: u32, to: u32| {
+        if from == to {
+            from.to_string()
+        } else {
+            format!("{from}-{to}")
+        }
+    };
+    let elements: Vec<String> = joined
+        .iter()
+        .map(|(from, to, verdict)| format!("{} : {verdict}", range(*from, *to)))
+        .collect();
     (!elements.is_empty()).then(|| format!("{hash} vmap {{ {} }}", elements.join(", ")))
 }
 
@@ -547,17 +738,26 @@ fn hash(family: Family, rule: &Rule, seed: u32) -> String {
         Affinity::ClientIp => String::new(),
         Affinity::ClientPort => format!(" . {} sport", rule.protocol.name()),
     };
-    format!("jhash {} saddr{port} mod {BUCKETS} seed 0x{seed:08x}", family.word())
+    format!(
+        "jhash {} saddr{port} mod {BUCKETS} seed 0x{seed:08x}",
+        family.word()
+    )
 }
 
 /// Matches the questions for the address, and what others announce of it: only the one that answers ARP may hear them.
 fn asked(ip: IpAddr) -> [String; 2] {
     match ip {
-        IpAddr::V4(ip) => [format!("arp operation request arp daddr ip {ip}"), format!("arp saddr ip {ip}")],
+        IpAddr::V4(ip) => [
+            format!("arp operation request arp daddr ip {ip}"),
+            format!("arp saddr ip {ip}"),
+        ],
         IpAddr::V6(ip) => {
             // The target of both messages; nft has no word for it.
             let target = format!("@th,64,128 0x{:032x}", u128::from(ip));
-            [format!("icmpv6 type nd-neighbor-solicit {target}"), format!("icmpv6 type nd-neighbor-advert {target}")]
+            [
+                format!("icmpv6 type nd-neighbor-solicit {target}"),
+                format!("icmpv6 type nd-neighbor-advert {target}"),
+            ]
         }
     }
 }

@@ -99,8 +99,16 @@ impl Farm {
     pub fn new(settings: Settings, node: &str, now: Duration) -> Result<Farm, FarmError> {
         let settings = settings.checked()?;
         let me = number(&settings, node)?;
-        let ours: Vec<IpAddr> = settings.addresses.iter().map(|address| address.ip).collect();
-        let locals = settings.addresses.iter().map(|address| host::find(address, &ours)).collect::<Result<Vec<_>, _>>()?;
+        let ours: Vec<IpAddr> = settings
+            .addresses
+            .iter()
+            .map(|address| address.ip)
+            .collect();
+        let locals = settings
+            .addresses
+            .iter()
+            .map(|address| host::find(address, &ours))
+            .collect::<Result<Vec<_>, _>>()?;
         let macs: Vec<Mac> = locals.iter().map(|local| local.mac).collect();
         let mut farm = Farm {
             loader: None,
@@ -136,7 +144,10 @@ impl Farm {
         for local in &self.locals {
             host::add(local)?;
         }
-        self.loader = Some(Loader::start(filter, self.settings.clone(), self.locals.clone()).map_err(FarmError::Thread)?);
+        self.loader = Some(
+            Loader::start(filter, self.settings.clone(), self.locals.clone())
+                .map_err(FarmError::Thread)?,
+        );
         Ok(())
     }
 
@@ -146,7 +157,8 @@ impl Farm {
             return Ok(());
         }
         let filter = self.loader.take().and_then(Loader::stop);
-        let mut filter = filter.unwrap_or_else(|| Filter::new(&self.settings.nft, &self.settings.module));
+        let mut filter =
+            filter.unwrap_or_else(|| Filter::new(&self.settings.nft, &self.settings.module));
         let taken: Vec<_> = self.locals.iter().map(host::remove).collect();
         filter.remove()?;
         Ok(taken.into_iter().collect::<Result<(), _>>()?)
@@ -200,7 +212,10 @@ impl Farm {
             match done {
                 Done::Loaded(plan, Ok(())) => self.in_force(plan, now),
                 Done::Loaded(_, Err(why)) => {
-                    warn!(module = self.settings.module, "the rules could not be changed, which is tried again: {why}");
+                    warn!(
+                        module = self.settings.module,
+                        "the rules could not be changed, which is tried again: {why}"
+                    );
                     self.trouble = Some(why.to_string());
                     self.retry_at = now + limits::RETRY;
                 }
@@ -216,7 +231,9 @@ impl Farm {
                     }
                 }
                 Done::Mended(Err(why)) => {
-                    let words = format!("its rules or addresses were removed on this server and cannot be put back yet: {why}");
+                    let words = format!(
+                        "its rules or addresses were removed on this server and cannot be put back yet: {why}"
+                    );
                     self.notices.push(words.clone());
                     self.trouble = Some(words);
                 }
@@ -233,7 +250,11 @@ impl Farm {
 
     fn renew(&mut self, now: Duration) {
         let answers = self.membership.in_force().is_some_and(|plan| plan.arp);
-        if let Some(loader) = self.loader.as_mut().filter(|_| answers && now >= self.renew_at) {
+        if let Some(loader) = self
+            .loader
+            .as_mut()
+            .filter(|_| answers && now >= self.renew_at)
+        {
             self.renew_at = now + self.settings.lost_after / 4;
             loader.renew();
         }
@@ -247,13 +268,19 @@ impl Farm {
         let changed = old.is_none_or(|old| old.arp != plan.arp || others(old) != others(plan));
         let epoch = plan.stamp.epoch;
         if changed && plan.arp {
-            info!(module = self.settings.module, epoch, "this node answers ARP for the farm's addresses");
+            info!(
+                module = self.settings.module,
+                epoch, "this node answers ARP for the farm's addresses"
+            );
             self.schedule.start(now);
         } else if !plan.arp {
             self.schedule.stop();
         }
         if old.is_none_or(|old| old.stamp != plan.stamp) {
-            info!(module = self.settings.module, epoch, "the farm's distribution has changed");
+            info!(
+                module = self.settings.module,
+                epoch, "the farm's distribution has changed"
+            );
         }
     }
 
@@ -314,7 +341,12 @@ impl Farm {
 
     /// The farm as this node sees it.
     pub fn status(&self, now: Duration) -> FarmStatus {
-        let servers = self.settings.everybody().iter().map(|member| self.server_status(member, now)).collect();
+        let servers = self
+            .settings
+            .everybody()
+            .iter()
+            .map(|member| self.server_status(member, now))
+            .collect();
         FarmStatus {
             module: self.settings.module.clone(),
             epoch: self.membership.map().map_or(0, |map| map.stamp.epoch),
@@ -326,30 +358,54 @@ impl Farm {
 
     /// Does this node get new connections?
     pub fn serves(&self) -> bool {
-        self.membership.map().is_some_and(|map| map.serving.has(self.me)) && self.membership.in_force().is_some()
+        self.membership
+            .map()
+            .is_some_and(|map| map.serving.has(self.me))
+            && self.membership.in_force().is_some()
     }
 
     /// Does this node take new connections in all of its share? Not while another one might still take some.
     pub fn takes_its_share(&self) -> bool {
-        let Some(plan) = self.membership.in_force() else { return false };
-        let own = plan.runs.iter().filter(|run| run.owner == Some(self.me)).map(|run| run.to - run.from + 1).sum::<u32>();
-        let taken = plan.accepting.iter().map(|(from, to)| to - from + 1).sum::<u32>();
-        self.membership.map().is_some_and(|map| map.stamp == plan.stamp) && own == taken
+        let Some(plan) = self.membership.in_force() else {
+            return false;
+        };
+        let own = plan
+            .runs
+            .iter()
+            .filter(|run| run.owner == Some(self.me))
+            .map(|run| run.to - run.from + 1)
+            .sum::<u32>();
+        let taken = plan
+            .accepting
+            .iter()
+            .map(|(from, to)| to - from + 1)
+            .sum::<u32>();
+        self.membership
+            .map()
+            .is_some_and(|map| map.stamp == plan.stamp)
+            && own == taken
     }
 
     fn server_status(&self, member: Member, now: Duration) -> ServerStatus {
         let map = self.membership.map();
         let (view, reason) = self.membership.view(member, now);
-        let buckets = self
-            .membership
-            .in_force()
-            .map_or(0, |plan| plan.runs.iter().filter(|run| run.owner == Some(member)).map(|run| run.to - run.from + 1).sum());
+        let buckets = self.membership.in_force().map_or(0, |plan| {
+            plan.runs
+                .iter()
+                .filter(|run| run.owner == Some(member))
+                .map(|run| run.to - run.from + 1)
+                .sum()
+        });
         ServerStatus {
             name: self.settings.name(member).to_owned(),
             view,
             serving: map.is_some_and(|map| map.serving.has(member)),
             drained: self.membership.is_drained(member),
-            weight: self.settings.servers.get(usize::from(member)).map_or(0, |server| server.weight),
+            weight: self
+                .settings
+                .servers
+                .get(usize::from(member))
+                .map_or(0, |server| server.weight),
             share: f64::from(buckets) / f64::from(limits::BUCKETS),
             answers_arp: map.is_some_and(|map| map.arp == Some(member)),
             reason: reason.map(str::to_owned),
@@ -390,7 +446,12 @@ fn number(settings: &Settings, name: &str) -> Result<Member, FarmError> {
     settings.member(name).ok_or_else(|| FarmError::NoServer {
         module: settings.module.clone(),
         name: name.to_owned(),
-        servers: settings.servers.iter().map(|server| server.name.as_str()).collect::<Vec<_>>().join(", "),
+        servers: settings
+            .servers
+            .iter()
+            .map(|server| server.name.as_str())
+            .collect::<Vec<_>>()
+            .join(", "),
     })
 }
 

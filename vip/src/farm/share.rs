@@ -44,7 +44,9 @@ impl Shares {
         match self.mode {
             Mode::Chain => owners.fill(self.highest(serving)),
             Mode::Spread => {
-                let members: Vec<Member> = (0..self.values.len() as Member).filter(|m| self.values[usize::from(*m)] > 0).collect();
+                let members: Vec<Member> = (0..self.values.len() as Member)
+                    .filter(|m| self.values[usize::from(*m)] > 0)
+                    .collect();
                 if members.iter().any(|member| serving.has(*member)) {
                     self.cut(&mut owners, 0, &members, serving);
                 }
@@ -55,8 +57,15 @@ impl Shares {
 
     /// Among equals the lowest number.
     fn highest(&self, serving: Members) -> Option<Member> {
-        let known = serving.iter().filter(|member| usize::from(*member) < self.values.len());
-        known.max_by_key(|member| (self.values[usize::from(*member)], std::cmp::Reverse(*member)))
+        let known = serving
+            .iter()
+            .filter(|member| usize::from(*member) < self.values.len());
+        known.max_by_key(|member| {
+            (
+                self.values[usize::from(*member)],
+                std::cmp::Reverse(*member),
+            )
+        })
     }
 
     /// Cuts `piece`, which begins at bucket `from`, among `members`; at least one of them serves.
@@ -72,13 +81,21 @@ impl Shares {
         for turn in 0..members.len() {
             let member = members[(first + turn) % members.len()];
             so_far += weight(member);
-            let to = if so_far == total { length } else { (length * so_far + fraction) / total };
+            let to = if so_far == total {
+                length
+            } else {
+                (length * so_far + fraction) / total
+            };
             if to > at {
                 let part = &mut piece[at as usize..to as usize];
                 if serving.has(member) {
                     part.fill(Some(member));
                 } else {
-                    let others: Vec<Member> = members.iter().copied().filter(|other| *other != member).collect();
+                    let others: Vec<Member> = members
+                        .iter()
+                        .copied()
+                        .filter(|other| *other != member)
+                        .collect();
                     self.cut(part, from + at as u32, &others, serving);
                 }
             }
@@ -119,13 +136,21 @@ impl Members {
     /// With `member`.
     #[must_use]
     pub fn with(self, member: Member) -> Members {
-        if usize::from(member) < MEMBERS { Members(self.0 | 1 << member) } else { self }
+        if usize::from(member) < MEMBERS {
+            Members(self.0 | 1 << member)
+        } else {
+            self
+        }
     }
 
     /// Without `member`.
     #[must_use]
     pub fn without(self, member: Member) -> Members {
-        if usize::from(member) < MEMBERS { Members(self.0 & !(1 << member)) } else { self }
+        if usize::from(member) < MEMBERS {
+            Members(self.0 & !(1 << member))
+        } else {
+            self
+        }
     }
 
     /// Those in both.
@@ -188,7 +213,11 @@ pub fn jhash(key: &[u8], seed: u32) -> u32 {
     let mut tail = [0; 12];
     tail[..rest.len()].copy_from_slice(rest);
     let part = |at: usize| u32::from_le_bytes([tail[at], tail[at + 1], tail[at + 2], tail[at + 3]]);
-    last(a.wrapping_add(part(0)), b.wrapping_add(part(4)), c.wrapping_add(part(8)))
+    last(
+        a.wrapping_add(part(0)),
+        b.wrapping_add(part(4)),
+        c.wrapping_add(part(8)),
+    )
 }
 
 fn word(bytes: &[u8]) -> u32 {
@@ -245,15 +274,23 @@ mod tests {
     }
 
     fn count(owners: &[Option<Member>], member: Member) -> usize {
-        owners.iter().filter(|owner| **owner == Some(member)).count()
+        owners
+            .iter()
+            .filter(|owner| **owner == Some(member))
+            .count()
     }
 
     /// The largest distance of a share from what is due to it, as a part of that.
     fn distance(weights: &[u32], serving: Members) -> f64 {
         let owners = spread(weights).owners(serving);
         let total: u32 = serving.iter().map(|m| weights[usize::from(m)]).sum();
-        let due = |m: Member| f64::from(BUCKETS) * f64::from(weights[usize::from(m)]) / f64::from(total);
-        serving.iter().filter(|m| due(*m) > 0.0).map(|m| (count(&owners, m) as f64 / due(m) - 1.0).abs()).fold(0.0, f64::max)
+        let due =
+            |m: Member| f64::from(BUCKETS) * f64::from(weights[usize::from(m)]) / f64::from(total);
+        serving
+            .iter()
+            .filter(|m| due(*m) > 0.0)
+            .map(|m| (count(&owners, m) as f64 / due(m) - 1.0).abs())
+            .fold(0.0, f64::max)
     }
 
     #[test]
@@ -263,7 +300,10 @@ mod tests {
             let all = Members::first(servers);
             assert!(distance(&weights, all) < 0.005, "{servers} servers");
             let one_less = all.without((servers / 2) as Member);
-            assert!(distance(&weights, one_less) < 0.01, "{servers} servers, one dead");
+            assert!(
+                distance(&weights, one_less) < 0.01,
+                "{servers} servers, one dead"
+            );
         }
     }
 
@@ -271,7 +311,9 @@ mod tests {
     #[test]
     fn the_table_is_what_it_was() {
         let owners = spread(&[1, 2, 3, 0, 5]).owners(Members::first(5).without(2));
-        let sum = owners.iter().fold(0_u64, |sum, owner| scramble(sum ^ u64::from(owner.expect("somebody serves"))));
+        let sum = owners.iter().fold(0_u64, |sum, owner| {
+            scramble(sum ^ u64::from(owner.expect("somebody serves")))
+        });
         assert_eq!(sum, TABLE, "got {sum:#x}");
     }
 
@@ -289,8 +331,18 @@ mod tests {
 
     #[test]
     fn nobody_serves_what_nobody_can() {
-        assert!(spread(&[0, 0]).owners(Members::first(2)).iter().all(Option::is_none));
-        assert!(spread(&[1, 0]).owners(Members::NONE.with(1)).iter().all(Option::is_none));
+        assert!(
+            spread(&[0, 0])
+                .owners(Members::first(2))
+                .iter()
+                .all(Option::is_none)
+        );
+        assert!(
+            spread(&[1, 0])
+                .owners(Members::NONE.with(1))
+                .iter()
+                .all(Option::is_none)
+        );
     }
 
     proptest! {
@@ -336,7 +388,9 @@ mod tests {
     fn the_port_counts_only_where_it_is_given() {
         let ip: IpAddr = "10.0.0.1".parse().unwrap();
         assert_eq!(bucket(ip, None, 7), bucket(ip, None, 7));
-        let different = (1..100).filter(|port| bucket(ip, Some(*port), 7) != bucket(ip, None, 7)).count();
+        let different = (1..100)
+            .filter(|port| bucket(ip, Some(*port), 7) != bucket(ip, None, 7))
+            .count();
         assert!(different > 90);
     }
 }

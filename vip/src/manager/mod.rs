@@ -85,7 +85,9 @@ pub enum VipError {
         why: FindError,
     },
     /// Another module has it.
-    #[error("{ip} belongs to module {module} on this node: release it there, or choose another address")]
+    #[error(
+        "{ip} belongs to module {module} on this node: release it there, or choose another address"
+    )]
     Taken {
         /// The address.
         ip: IpAddr,
@@ -142,16 +144,25 @@ impl Manager {
     ///
     /// # Errors
     /// Its threads or its socket to the kernel cannot be made.
-    pub fn new(record: &Path, report: impl Fn(Event) + Send + 'static) -> Result<Manager, VipError> {
+    pub fn new(
+        record: &Path,
+        report: impl Fn(Event) + Send + 'static,
+    ) -> Result<Manager, VipError> {
         let failed = |why: std::io::Error| VipError::Thread(why.to_string());
         let (events, to_tell) = mpsc::sync_channel(EVENTS);
         let (commands, to_do) = commands::unbounded_channel();
         let (started, start) = mpsc::channel();
         let record = record.to_owned();
         // It ends with the last sender, which the worker and its announcers hold.
-        std::thread::Builder::new().name("vip-report".into()).spawn(move || to_tell.into_iter().for_each(report)).map_err(failed)?;
+        std::thread::Builder::new()
+            .name("vip-report".into())
+            .spawn(move || to_tell.into_iter().for_each(report))
+            .map_err(failed)?;
         let work = move || {
-            let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            let runtime = match tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+            {
                 Ok(runtime) => runtime,
                 Err(why) => return drop(started.send(Err(failed(why)))),
             };
@@ -165,22 +176,35 @@ impl Manager {
                 }
             });
         };
-        let worker = std::thread::Builder::new().name("vip".into()).spawn(work).map_err(failed)?;
+        let worker = std::thread::Builder::new()
+            .name("vip".into())
+            .spawn(work)
+            .map_err(failed)?;
         start.recv().map_err(|_| ended())??;
-        Ok(Manager { commands, worker: Some(worker) })
+        Ok(Manager {
+            commands,
+            worker: Some(worker),
+        })
     }
 
     /// Takes the addresses for `module`, all or none: asks who has them (at most [`ASK_BOUND`], and only to report it), adds
     /// and announces each. When this returns they can be used. What the module holds already is announced anew.
     pub fn acquire(&self, module: &str, wanted: &[Wanted]) -> Result<Vec<Held>, VipError> {
         wanted::check_all(module, wanted)?;
-        self.ask(|answer| Command::Acquire { module: module.to_owned(), wanted: wanted.to_vec(), answer })?
+        self.ask(|answer| Command::Acquire {
+            module: module.to_owned(),
+            wanted: wanted.to_vec(),
+            answer,
+        })?
     }
 
     /// Gives up all addresses of `module`. When one cannot be removed the others are all the same; it stays held, and
     /// the call can be repeated.
     pub fn release(&self, module: &str) -> Result<(), VipError> {
-        self.ask(|answer| Command::Release { module: module.to_owned(), answer })?
+        self.ask(|answer| Command::Release {
+            module: module.to_owned(),
+            answer,
+        })?
     }
 
     /// All addresses that are held, also those that are lost at the moment.
@@ -198,12 +222,19 @@ impl Manager {
     ///
     /// # Errors
     /// The record cannot be read or written, or the kernel does not give an address up.
-    pub fn clean_stale_but(record: &Path, modules: &BTreeSet<String>) -> Result<Vec<Address>, VipError> {
+    pub fn clean_stale_but(
+        record: &Path,
+        modules: &BTreeSet<String>,
+    ) -> Result<Vec<Address>, VipError> {
         // In a thread of its own: the caller may be inside a runtime.
         std::thread::scope(|scope| {
             let work = || {
-                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-                runtime.map_err(|why| VipError::Thread(why.to_string()))?.block_on(clean(record, modules))
+                let runtime = tokio::runtime::Builder::new_current_thread()
+                    .enable_all()
+                    .build();
+                runtime
+                    .map_err(|why| VipError::Thread(why.to_string()))?
+                    .block_on(clean(record, modules))
             };
             scope.spawn(work).join().unwrap_or_else(|_| Err(ended()))
         })
@@ -242,13 +273,20 @@ async fn clean(path: &Path, going_on: &BTreeSet<String>) -> Result<Vec<Address>,
                 kept.push(one);
                 continue;
             }
-            let Some(interface) = snapshot.named(&one.interface).filter(|interface| snapshot.has(one.ip, interface.index)) else {
+            let Some(interface) = snapshot
+                .named(&one.interface)
+                .filter(|interface| snapshot.has(one.ip, interface.index))
+            else {
                 continue;
             };
             match one.address().remove_from(&netlink, interface.index).await {
                 Ok(()) => removed.push(one.address()),
                 Err(why) => {
-                    failure = Some(VipError::Address { ip: one.ip, interface: one.interface.clone(), why });
+                    failure = Some(VipError::Address {
+                        ip: one.ip,
+                        interface: one.interface.clone(),
+                        why,
+                    });
                     kept.push(one);
                 }
             }

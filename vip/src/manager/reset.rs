@@ -3,7 +3,9 @@
 
 use rustix::io::Errno;
 use rustix::net::netlink::{SOCK_DIAG, SocketAddrNetlink};
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, bind, recv, sendto, socket_with};
+use rustix::net::{
+    AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, bind, recv, sendto, socket_with,
+};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
@@ -39,19 +41,29 @@ type Id = [u8; ID];
 pub(super) fn connections(ip: IpAddr, bound: Duration) -> Result<usize, String> {
     let deadline = Instant::now() + bound;
     // A socket for IPv6 that speaks IPv4 is listed with the former.
-    let families: &[u8] = if ip.is_ipv4() { &[INET, INET6] } else { &[INET6] };
+    let families: &[u8] = if ip.is_ipv4() {
+        &[INET, INET6]
+    } else {
+        &[INET6]
+    };
     let mut ended = 0;
     for family in families {
         let diagnosis = Diagnosis::open().map_err(|why| format!("no socket diagnosis: {why}"))?;
-        let found = diagnosis.list(*family, ip).map_err(|why| format!("cannot list connections: {why}"))?;
+        let found = diagnosis
+            .list(*family, ip)
+            .map_err(|why| format!("cannot list connections: {why}"))?;
         for id in found {
             if Instant::now() > deadline {
-                return Err(format!("{ended} connections were reset, for more there was no time"));
+                return Err(format!(
+                    "{ended} connections were reset, for more there was no time"
+                ));
             }
             match diagnosis.destroy(*family, &id) {
                 Ok(()) => ended += 1,
                 Err(Errno::NOENT) => {}
-                Err(Errno::OPNOTSUPP) => return Err("the kernel was built without INET_DIAG_DESTROY".into()),
+                Err(Errno::OPNOTSUPP) => {
+                    return Err("the kernel was built without INET_DIAG_DESTROY".into());
+                }
                 Err(why) => return Err(format!("cannot reset a connection: {why}")),
             }
         }
@@ -65,15 +77,29 @@ struct Diagnosis {
 
 impl Diagnosis {
     fn open() -> Result<Diagnosis, Errno> {
-        let fd = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(SOCK_DIAG))?;
+        let fd = socket_with(
+            AddressFamily::NETLINK,
+            SocketType::RAW,
+            SocketFlags::CLOEXEC,
+            Some(SOCK_DIAG),
+        )?;
         bind(&fd, &SocketAddrNetlink::new(0, 0))?;
         // The kernel answers at once; should it not, the caller goes on.
-        rustix::net::sockopt::set_socket_timeout(&fd, rustix::net::sockopt::Timeout::Recv, Some(RESET_BOUND))?;
+        rustix::net::sockopt::set_socket_timeout(
+            &fd,
+            rustix::net::sockopt::Timeout::Recv,
+            Some(RESET_BOUND),
+        )?;
         Ok(Diagnosis { fd })
     }
 
     fn ask(&self, kind: u16, flags: u16, family: u8, id: &Id) -> Result<(), Errno> {
-        sendto(&self.fd, &request(kind, flags, family, id), SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
+        sendto(
+            &self.fd,
+            &request(kind, flags, family, id),
+            SendFlags::empty(),
+            &SocketAddrNetlink::new(0, 0),
+        )?;
         Ok(())
     }
 
@@ -130,7 +156,11 @@ fn messages(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
 }
 
 fn errno(body: &[u8]) -> Result<(), Errno> {
-    match body.get(..4).and_then(|code| code.try_into().ok()).map(i32::from_ne_bytes) {
+    match body
+        .get(..4)
+        .and_then(|code| code.try_into().ok())
+        .map(i32::from_ne_bytes)
+    {
         Some(0) => Ok(()),
         Some(code @ -4095..0) => Err(Errno::from_raw_os_error(-code)),
         _ => Err(Errno::IO),
@@ -159,8 +189,14 @@ mod tests {
         let bytes = request(DESTROY, REQUEST | ACKNOWLEDGE, INET, &[7; ID]);
         assert_eq!(bytes.len(), 72);
         assert_eq!(bytes[..4], 72_u32.to_ne_bytes());
-        assert_eq!(messages(&bytes).collect::<Vec<_>>(), [(DESTROY, &bytes[HEADER..])]);
-        assert_eq!(CONNECTED, 0b1011_0011_1111, "established, SYN and FIN states, CLOSE-WAIT, LAST-ACK, CLOSING");
+        assert_eq!(
+            messages(&bytes).collect::<Vec<_>>(),
+            [(DESTROY, &bytes[HEADER..])]
+        );
+        assert_eq!(
+            CONNECTED, 0b1011_0011_1111,
+            "established, SYN and FIN states, CLOSE-WAIT, LAST-ACK, CLOSING"
+        );
     }
 
     proptest! {

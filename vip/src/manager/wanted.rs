@@ -95,14 +95,29 @@ impl FromStr for Wanted {
     type Err = VipError;
 
     fn from_str(text: &str) -> Result<Wanted, VipError> {
-        let bad = |why: &str| VipError::Bad { address: text.to_owned(), why: why.to_owned() };
+        let bad = |why: &str| VipError::Bad {
+            address: text.to_owned(),
+            why: why.to_owned(),
+        };
         let (ip, prefix) = text
             .split_once('/')
             .ok_or_else(|| bad("the length of its network's prefix is missing: write ADDRESS/LENGTH, as 10.0.0.100/24"))?;
-        let ip = ip.parse().map_err(|_| bad("what stands before the slash is no IP address"))?;
+        let ip = ip
+            .parse()
+            .map_err(|_| bad("what stands before the slash is no IP address"))?;
         let digits = !prefix.is_empty() && prefix.bytes().all(|byte| byte.is_ascii_digit());
-        let prefix = prefix.parse().ok().filter(|_| digits).ok_or_else(|| bad("what stands behind the slash is no length of a prefix"))?;
-        let wanted = Wanted { ip, prefix, interface: None, on_loss: OnLoss::default(), reset_connections: false };
+        let prefix = prefix
+            .parse()
+            .ok()
+            .filter(|_| digits)
+            .ok_or_else(|| bad("what stands behind the slash is no length of a prefix"))?;
+        let wanted = Wanted {
+            ip,
+            prefix,
+            interface: None,
+            on_loss: OnLoss::default(),
+            reset_connections: false,
+        };
         wanted.check()?;
         Ok(wanted)
     }
@@ -118,7 +133,10 @@ impl Wanted {
     /// Refuses what no interface can have as a virtual address.
     pub fn check(&self) -> Result<(), VipError> {
         match self.fault() {
-            Some(why) => Err(VipError::Bad { address: self.to_string(), why }),
+            Some(why) => Err(VipError::Bad {
+                address: self.to_string(),
+                why,
+            }),
             None => Ok(()),
         }
     }
@@ -133,8 +151,13 @@ impl Wanted {
         }
         let why = match self.ip {
             IpAddr::V4(ip) if ip.is_broadcast() => "it is the broadcast address",
-            IpAddr::V4(ip) if self.prefix < 31 && ip.to_bits() << self.prefix == 0 => "it is the address of the network itself",
-            IpAddr::V4(ip) if self.prefix < 31 && ip.to_bits() | u32::MAX << (32 - self.prefix) == u32::MAX => {
+            IpAddr::V4(ip) if self.prefix < 31 && ip.to_bits() << self.prefix == 0 => {
+                "it is the address of the network itself"
+            }
+            IpAddr::V4(ip)
+                if self.prefix < 31
+                    && ip.to_bits() | u32::MAX << (32 - self.prefix) == u32::MAX =>
+            {
                 "it is the network's broadcast address"
             }
             IpAddr::V6(ip) if ip.to_ipv4_mapped().is_some() => "write an IPv4 address as one",
@@ -156,7 +179,10 @@ pub(super) fn check_all(module: &str, wanted: &[Wanted]) -> Result<(), VipError>
     for (number, one) in wanted.iter().enumerate() {
         one.check()?;
         if wanted[..number].iter().any(|other| other.ip == one.ip) {
-            return Err(VipError::Bad { address: one.to_string(), why: format!("module {module} names it twice") });
+            return Err(VipError::Bad {
+                address: one.to_string(),
+                why: format!("module {module} names it twice"),
+            });
         }
     }
     Ok(())
@@ -185,16 +211,27 @@ struct File {
 
 impl Recorded {
     pub(super) fn address(&self) -> Address {
-        Address { ip: self.ip, prefix: self.prefix, interface: self.interface.clone() }
+        Address {
+            ip: self.ip,
+            prefix: self.prefix,
+            interface: self.interface.clone(),
+        }
     }
 }
 
 /// What was recorded since this node's kernel started.
 pub(super) fn read_record(path: &Path) -> Result<Vec<Recorded>, VipError> {
-    let failed = |why: &dyn std::fmt::Display| VipError::Record { path: path.to_owned(), why: why.to_string() };
-    let text = match fs::metadata(path)
-        .and_then(|about| if about.len() > LONGEST { Err(io::ErrorKind::FileTooLarge.into()) } else { fs::read(path) })
-    {
+    let failed = |why: &dyn std::fmt::Display| VipError::Record {
+        path: path.to_owned(),
+        why: why.to_string(),
+    };
+    let text = match fs::metadata(path).and_then(|about| {
+        if about.len() > LONGEST {
+            Err(io::ErrorKind::FileTooLarge.into())
+        } else {
+            fs::read(path)
+        }
+    }) {
         Ok(text) => text,
         Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(why) => return Err(failed(&why)),
@@ -209,15 +246,25 @@ pub(super) fn read_record(path: &Path) -> Result<Vec<Recorded>, VipError> {
     }
     let head: Head = serde_json::from_slice(&text).map_err(|why| failed(&why))?;
     if head.version != VERSION {
-        return Err(failed(&format!("its version is {}, this program knows {VERSION}", head.version)));
+        return Err(failed(&format!(
+            "its version is {}, this program knows {VERSION}",
+            head.version
+        )));
     }
     let file: File = serde_json::from_slice(&text).map_err(|why| failed(&why))?;
-    Ok(if file.boot_id == boot_id().map_err(|why| failed(&why))? { file.addresses } else { Vec::new() })
+    Ok(if file.boot_id == boot_id().map_err(|why| failed(&why))? {
+        file.addresses
+    } else {
+        Vec::new()
+    })
 }
 
 /// Replaces the file, whole or not at all; without addresses there is none.
 pub(super) fn write_record(path: &Path, addresses: Vec<Recorded>) -> Result<(), VipError> {
-    replace(path, addresses).map_err(|why| VipError::Record { path: path.to_owned(), why: why.to_string() })
+    replace(path, addresses).map_err(|why| VipError::Record {
+        path: path.to_owned(),
+        why: why.to_string(),
+    })
 }
 
 fn replace(path: &Path, addresses: Vec<Recorded>) -> io::Result<()> {
@@ -227,7 +274,11 @@ fn replace(path: &Path, addresses: Vec<Recorded>) -> io::Result<()> {
             _ => Ok(()),
         };
     }
-    let text = serde_json::to_vec_pretty(&File { version: VERSION, boot_id: boot_id()?, addresses })?;
+    let text = serde_json::to_vec_pretty(&File {
+        version: VERSION,
+        boot_id: boot_id()?,
+        addresses,
+    })?;
     let mut name = path.as_os_str().to_owned();
     name.push(".new");
     let new = PathBuf::from(name);
@@ -236,7 +287,9 @@ fn replace(path: &Path, addresses: Vec<Recorded>) -> io::Result<()> {
 }
 
 fn boot_id() -> io::Result<String> {
-    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
+    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?
+        .trim()
+        .to_owned())
 }
 
 #[cfg(test)]
@@ -245,7 +298,15 @@ mod tests {
 
     #[test]
     fn good_ones() {
-        for text in ["10.0.0.100/24", "10.0.0.100/32", "10.0.0.0/31", "10.0.0.255/23", "fd00::64/64", "fd00::64/128", "2001:db8::/64"] {
+        for text in [
+            "10.0.0.100/24",
+            "10.0.0.100/32",
+            "10.0.0.0/31",
+            "10.0.0.255/23",
+            "fd00::64/64",
+            "fd00::64/128",
+            "2001:db8::/64",
+        ] {
             assert_eq!(text.parse::<Wanted>().unwrap().to_string(), text);
         }
     }
@@ -279,11 +340,21 @@ mod tests {
     #[test]
     fn twice_is_refused() {
         let one: Wanted = "10.0.0.100/24".parse().unwrap();
-        assert!(check_all("pg", &[one.clone(), one]).unwrap_err().to_string().contains("twice"));
+        assert!(
+            check_all("pg", &[one.clone(), one])
+                .unwrap_err()
+                .to_string()
+                .contains("twice")
+        );
     }
 
     fn one() -> Recorded {
-        Recorded { module: "pg".into(), ip: "10.0.0.100".parse().unwrap(), prefix: 24, interface: "eth0".into() }
+        Recorded {
+            module: "pg".into(),
+            ip: "10.0.0.100".parse().unwrap(),
+            prefix: 24,
+            interface: "eth0".into(),
+        }
     }
 
     #[test]
@@ -303,7 +374,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("addresses.json");
         write_record(&path, vec![one()]).unwrap();
-        let text = fs::read_to_string(&path).unwrap().replace(&boot_id().unwrap(), "another");
+        let text = fs::read_to_string(&path)
+            .unwrap()
+            .replace(&boot_id().unwrap(), "another");
         fs::write(&path, text).unwrap();
         assert_eq!(read_record(&path).unwrap(), []);
     }
@@ -316,10 +389,17 @@ mod tests {
             fs::write(&path, text).unwrap();
             assert_eq!(read_record(&path).unwrap(), [], "what a power cut leaves");
         }
-        for (text, why) in [("nonsense", "expected"), ("{\"version\":7}", "its version is 7"), ("{\"version\":1}", "boot_id")] {
+        for (text, why) in [
+            ("nonsense", "expected"),
+            ("{\"version\":7}", "its version is 7"),
+            ("{\"version\":1}", "boot_id"),
+        ] {
             fs::write(&path, text).unwrap();
             let told = read_record(&path).unwrap_err().to_string();
-            assert!(told.contains(why) && told.contains("addresses.json"), "{told}");
+            assert!(
+                told.contains(why) && told.contains("addresses.json"),
+                "{told}"
+            );
         }
         assert!(write_record(Path::new("/nowhere/addresses.json"), vec![one()]).is_err());
     }

@@ -22,9 +22,18 @@ const LOOK_PAUSE: Duration = Duration::from_millis(20);
 
 /// What the daemon's threads ask for.
 pub(super) enum Command {
-    Acquire { module: String, wanted: Vec<Wanted>, answer: Sender<Result<Vec<Held>, VipError>> },
-    Release { module: String, answer: Sender<Result<(), VipError>> },
-    Held { answer: Sender<Vec<Held>> },
+    Acquire {
+        module: String,
+        wanted: Vec<Wanted>,
+        answer: Sender<Result<Vec<Held>, VipError>>,
+    },
+    Release {
+        module: String,
+        answer: Sender<Result<(), VipError>>,
+    },
+    Held {
+        answer: Sender<Vec<Held>>,
+    },
 }
 
 struct HeldAddress {
@@ -69,15 +78,31 @@ impl HeldAddress {
     }
 
     fn recorded(&self) -> Recorded {
-        let Address { ip, prefix, interface } = self.address.clone();
-        Recorded { module: self.module.clone(), ip, prefix, interface }
+        let Address {
+            ip,
+            prefix,
+            interface,
+        } = self.address.clone();
+        Recorded {
+            module: self.module.clone(),
+            ip,
+            prefix,
+            interface,
+        }
     }
 }
 
 impl Worker {
     pub(super) fn new(record: PathBuf, events: SyncSender<Event>) -> Result<Worker, VipError> {
         let netlink = Netlink::open().map_err(VipError::Look)?;
-        Ok(Worker { netlink, record, events, entries: Vec::new(), announcers: BTreeMap::new(), owners: Owners::default() })
+        Ok(Worker {
+            netlink,
+            record,
+            events,
+            entries: Vec::new(),
+            announcers: BTreeMap::new(),
+            owners: Owners::default(),
+        })
     }
 
     /// Until nobody can command any more.
@@ -104,16 +129,24 @@ impl Worker {
             }
             let again = self.look().await;
             looked = Instant::now();
-            look = again.unwrap_or(looked + LOOK_EVERY).min(looked + LOOK_EVERY);
+            look = again
+                .unwrap_or(looked + LOOK_EVERY)
+                .min(looked + LOOK_EVERY);
         }
     }
 
     async fn obey(&mut self, command: Command) {
         // Who asked may have gone: the work is done all the same.
         match command {
-            Command::Acquire { module, wanted, answer } => drop(answer.send(self.acquire(&module, wanted).await)),
+            Command::Acquire {
+                module,
+                wanted,
+                answer,
+            } => drop(answer.send(self.acquire(&module, wanted).await)),
             Command::Release { module, answer } => drop(answer.send(self.release(&module).await)),
-            Command::Held { answer } => drop(answer.send(self.entries.iter().map(HeldAddress::held).collect())),
+            Command::Held { answer } => {
+                drop(answer.send(self.entries.iter().map(HeldAddress::held).collect()))
+            }
         }
     }
 
@@ -121,7 +154,11 @@ impl Worker {
         let snapshot = self.netlink.snapshot().await.map_err(VipError::Look)?;
         let places = self.places(module, wanted, &snapshot)?;
         let before: Vec<IpAddr> = self.entries.iter().map(|entry| entry.address.ip).collect();
-        let fresh: Vec<IpAddr> = places.iter().map(|place| place.wanted.ip).filter(|ip| !before.contains(ip)).collect();
+        let fresh: Vec<IpAddr> = places
+            .iter()
+            .map(|place| place.wanted.ip)
+            .filter(|ip| !before.contains(ip))
+            .collect();
         for place in &places {
             self.note(module, place);
         }
@@ -133,24 +170,49 @@ impl Worker {
             self.undo(&fresh).await;
             return Err(why);
         }
-        let ours = |entry: &&HeldAddress| places.iter().any(|place| place.wanted.ip == entry.address.ip);
-        let held: Vec<Held> = self.entries.iter().filter(ours).map(HeldAddress::held).collect();
-        held.iter().filter(|held| fresh.contains(&held.ip)).for_each(|held| self.tell(Event::Acquired(held.clone())));
+        let ours = |entry: &&HeldAddress| {
+            places
+                .iter()
+                .any(|place| place.wanted.ip == entry.address.ip)
+        };
+        let held: Vec<Held> = self
+            .entries
+            .iter()
+            .filter(ours)
+            .map(HeldAddress::held)
+            .collect();
+        held.iter()
+            .filter(|held| fresh.contains(&held.ip))
+            .for_each(|held| self.tell(Event::Acquired(held.clone())));
         Ok(held)
     }
 
     /// Where everything goes, or why something goes nowhere; nothing is changed.
-    fn places(&self, module: &str, wanted: Vec<Wanted>, snapshot: &Snapshot) -> Result<Vec<Place>, VipError> {
-        let mut virtual_ones: Vec<IpAddr> = self.entries.iter().map(|entry| entry.address.ip).collect();
+    fn places(
+        &self,
+        module: &str,
+        wanted: Vec<Wanted>,
+        snapshot: &Snapshot,
+    ) -> Result<Vec<Place>, VipError> {
+        let mut virtual_ones: Vec<IpAddr> =
+            self.entries.iter().map(|entry| entry.address.ip).collect();
         virtual_ones.extend(wanted.iter().map(|wanted| wanted.ip));
         let place = |wanted: Wanted| {
             let ip = wanted.ip;
             let known = self.entries.iter().find(|entry| entry.address.ip == ip);
             if let Some(other) = known.filter(|entry| entry.module != module) {
-                return Err(VipError::Taken { ip, module: other.module.clone() });
+                return Err(VipError::Taken {
+                    ip,
+                    module: other.module.clone(),
+                });
             }
-            let named = known.map(|entry| entry.address.interface.as_str()).or(wanted.interface.as_deref());
-            let interface = snapshot.find(ip, named, &virtual_ones).map_err(|why| VipError::NoInterface { ip, why })?.clone();
+            let named = known
+                .map(|entry| entry.address.interface.as_str())
+                .or(wanted.interface.as_deref());
+            let interface = snapshot
+                .find(ip, named, &virtual_ones)
+                .map_err(|why| VipError::NoInterface { ip, why })?
+                .clone();
             Ok(Place { wanted, interface })
         };
         wanted.into_iter().map(place).collect()
@@ -158,16 +220,28 @@ impl Worker {
 
     fn note(&mut self, module: &str, place: &Place) {
         let Place { wanted, interface } = place;
-        let watched = Watched { on_loss: wanted.on_loss, lost: None, tried: None };
+        let watched = Watched {
+            on_loss: wanted.on_loss,
+            lost: None,
+            tried: None,
+        };
         let entry = HeldAddress {
             module: module.to_owned(),
-            address: Address { ip: wanted.ip, prefix: wanted.prefix, interface: interface.name.clone() },
+            address: Address {
+                ip: wanted.ip,
+                prefix: wanted.prefix,
+                interface: interface.name.clone(),
+            },
             reset_connections: wanted.reset_connections,
             announced: interface.mac.is_some(),
             watched,
             told: false,
         };
-        match self.entries.iter_mut().find(|known| known.address.ip == wanted.ip) {
+        match self
+            .entries
+            .iter_mut()
+            .find(|known| known.address.ip == wanted.ip)
+        {
             Some(known) => {
                 // Where it is and how it was added stays true.
                 let address = known.address.clone();
@@ -175,15 +249,26 @@ impl Worker {
             }
             None => self.entries.push(entry),
         }
-        self.owners.lock().unwrap_or_else(PoisonError::into_inner).insert(wanted.ip, module.to_owned());
+        self.owners
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(wanted.ip, module.to_owned());
     }
 
     /// All that can fail without a trace: sockets and the record. And the question, whose answers are only reported.
-    fn prepare(&mut self, places: &[Place], snapshot: &Snapshot, fresh: &[IpAddr]) -> Result<(), VipError> {
+    fn prepare(
+        &mut self,
+        places: &[Place],
+        snapshot: &Snapshot,
+        fresh: &[IpAddr],
+    ) -> Result<(), VipError> {
         for place in places {
             self.announcer(&place.interface, snapshot)?;
         }
-        for place in places.iter().filter(|place| fresh.contains(&place.wanted.ip)) {
+        for place in places
+            .iter()
+            .filter(|place| fresh.contains(&place.wanted.ip))
+        {
             if let Some(announcer) = self.announcers.get(&place.interface.index) {
                 announcer.ask(place.wanted.ip);
             }
@@ -191,7 +276,9 @@ impl Worker {
         self.record();
         let deadline = Instant::now() + ASK_BOUND;
         for (index, announcer) in &self.announcers {
-            let asked = places.iter().filter(|place| place.interface.index == *index && fresh.contains(&place.wanted.ip));
+            let asked = places.iter().filter(|place| {
+                place.interface.index == *index && fresh.contains(&place.wanted.ip)
+            });
             let asked: Vec<IpAddr> = asked.map(|place| place.wanted.ip).collect();
             if !asked.is_empty() {
                 announcer.answers(&asked, deadline);
@@ -202,9 +289,22 @@ impl Worker {
 
     async fn put(&mut self, places: &[Place]) -> Result<(), VipError> {
         for place in places {
-            let Some(entry) = self.entries.iter().find(|entry| entry.address.ip == place.wanted.ip) else { continue };
-            let added = entry.address.add_to(&self.netlink, place.interface.index).await;
-            added.map_err(|why| VipError::Address { ip: place.wanted.ip, interface: place.interface.name.clone(), why })?;
+            let Some(entry) = self
+                .entries
+                .iter()
+                .find(|entry| entry.address.ip == place.wanted.ip)
+            else {
+                continue;
+            };
+            let added = entry
+                .address
+                .add_to(&self.netlink, place.interface.index)
+                .await;
+            added.map_err(|why| VipError::Address {
+                ip: place.wanted.ip,
+                interface: place.interface.name.clone(),
+                why,
+            })?;
             if let Some(announcer) = self.announcers.get(&place.interface.index) {
                 announcer.announce(place.wanted.ip);
             }
@@ -215,7 +315,13 @@ impl Worker {
     /// After a failed takeover: what it added goes again. What cannot be removed stays in the record.
     async fn undo(&mut self, fresh: &[IpAddr]) {
         for ip in fresh {
-            let Some(at) = self.entries.iter().position(|entry| entry.address.ip == *ip) else { continue };
+            let Some(at) = self
+                .entries
+                .iter()
+                .position(|entry| entry.address.ip == *ip)
+            else {
+                continue;
+            };
             match self.take_off(at).await {
                 Ok(()) => drop(self.forget(at)),
                 Err(why) => tracing::warn!("{why}"),
@@ -227,11 +333,20 @@ impl Worker {
 
     async fn release(&mut self, module: &str) -> Result<(), VipError> {
         let mut failure = None;
-        let addresses: Vec<IpAddr> = self.entries.iter().filter(|entry| entry.module == module).map(|entry| entry.address.ip).collect();
+        let addresses: Vec<IpAddr> = self
+            .entries
+            .iter()
+            .filter(|entry| entry.module == module)
+            .map(|entry| entry.address.ip)
+            .collect();
         for ip in addresses {
-            let Some(at) = self.entries.iter().position(|entry| entry.address.ip == ip) else { continue };
+            let Some(at) = self.entries.iter().position(|entry| entry.address.ip == ip) else {
+                continue;
+            };
             // Before the address goes: without it the kernel sends no RST.
-            let reset = self.entries[at].reset_connections.then(|| reset::connections(ip, reset::RESET_BOUND));
+            let reset = self.entries[at]
+                .reset_connections
+                .then(|| reset::connections(ip, reset::RESET_BOUND));
             match self.take_off(at).await {
                 Ok(()) => {
                     let held = self.forget(at).held();
@@ -249,18 +364,34 @@ impl Worker {
     async fn take_off(&mut self, at: usize) -> Result<(), VipError> {
         let entry = &self.entries[at];
         let (ip, name) = (entry.address.ip, entry.address.interface.clone());
-        self.announcers.values().for_each(|announcer| announcer.withdraw(ip));
-        let failed = |why| VipError::Address { ip, interface: name.clone(), why };
+        self.announcers
+            .values()
+            .for_each(|announcer| announcer.withdraw(ip));
+        let failed = |why| VipError::Address {
+            ip,
+            interface: name.clone(),
+            why,
+        };
         let snapshot = self.netlink.snapshot().await.map_err(VipError::Look)?;
-        match snapshot.named(&name).filter(|interface| snapshot.has(ip, interface.index)) {
-            Some(interface) => entry.address.remove_from(&self.netlink, interface.index).await.map_err(failed),
+        match snapshot
+            .named(&name)
+            .filter(|interface| snapshot.has(ip, interface.index))
+        {
+            Some(interface) => entry
+                .address
+                .remove_from(&self.netlink, interface.index)
+                .await
+                .map_err(failed),
             None => Ok(()),
         }
     }
 
     fn forget(&mut self, at: usize) -> HeldAddress {
         let entry = self.entries.remove(at);
-        self.owners.lock().unwrap_or_else(PoisonError::into_inner).remove(&entry.address.ip);
+        self.owners
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .remove(&entry.address.ip);
         entry
     }
 
@@ -270,29 +401,56 @@ impl Worker {
 
     /// For a manager after this one. Without room for it the service comes first: a takeover does not fail for want of a few bytes.
     fn record(&self) {
-        if let Err(why) = wanted::write_record(&self.record, self.entries.iter().map(HeldAddress::recorded).collect()) {
-            tracing::warn!("{why}: after a crash of the daemon the addresses have to be removed by hand");
+        if let Err(why) = wanted::write_record(
+            &self.record,
+            self.entries.iter().map(HeldAddress::recorded).collect(),
+        ) {
+            tracing::warn!(
+                "{why}: after a crash of the daemon the addresses have to be removed by hand"
+            );
         }
     }
 
     /// Makes sure that an Ethernet interface has an announcer that knows its present state.
     fn announcer(&mut self, interface: &Interface, snapshot: &Snapshot) -> Result<(), VipError> {
-        let Some(mac) = interface.mac else { return Ok(()) };
+        let Some(mac) = interface.mac else {
+            return Ok(());
+        };
         let link_local = snapshot.link_local(interface.index);
         if let Some(known) = self.announcers.get(&interface.index) {
             known.update(mac, snapshot.macs(), link_local);
             return Ok(());
         }
-        let (events, owners, name) = (self.events.clone(), self.owners.clone(), interface.name.clone());
+        let (events, owners, name) = (
+            self.events.clone(),
+            self.owners.clone(),
+            interface.name.clone(),
+        );
         let on_rival = move |rival: Rival| {
-            let module = owners.lock().unwrap_or_else(PoisonError::into_inner).get(&rival.ip).cloned();
+            let module = owners
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .get(&rival.ip)
+                .cloned();
             if let Some(module) = module {
                 let Rival { ip, mac, announced } = rival;
-                send(&events, Event::RivalSeen { module, ip, interface: name.clone(), mac, held: announced });
+                send(
+                    &events,
+                    Event::RivalSeen {
+                        module,
+                        ip,
+                        interface: name.clone(),
+                        mac,
+                        held: announced,
+                    },
+                );
             }
         };
         let opened = Announcer::open(interface, snapshot.macs(), link_local, Box::new(on_rival));
-        let announcer = opened.map_err(|why| VipError::Announce { interface: interface.name.clone(), why })?;
+        let announcer = opened.map_err(|why| VipError::Announce {
+            interface: interface.name.clone(),
+            why,
+        })?;
         self.announcers.insert(interface.index, announcer);
         Ok(())
     }
@@ -309,7 +467,12 @@ impl Worker {
                 return None;
             }
         };
-        self.announcers.retain(|index, _| snapshot.interfaces.iter().any(|interface| interface.index == *index));
+        self.announcers.retain(|index, _| {
+            snapshot
+                .interfaces
+                .iter()
+                .any(|interface| interface.index == *index)
+        });
         for interface in &snapshot.interfaces {
             if self.announcers.contains_key(&interface.index) {
                 // Cannot fail: it is open already.
@@ -350,7 +513,10 @@ impl Worker {
                 let entry = &mut self.entries[at];
                 let held = entry.held();
                 if !std::mem::replace(&mut entry.told, true) {
-                    self.tell(Event::RestoreFailed { held, why: why.to_string() });
+                    self.tell(Event::RestoreFailed {
+                        held,
+                        why: why.to_string(),
+                    });
                 }
                 Some(now + RESTORE_PAUSE)
             }
@@ -359,10 +525,19 @@ impl Worker {
 
     async fn restore(&mut self, at: usize, snapshot: &Snapshot) -> Result<(), VipError> {
         let address = self.entries[at].address.clone();
-        let failed = |why| VipError::Address { ip: address.ip, interface: address.interface.clone(), why };
-        let Some(interface) = snapshot.named(&address.interface) else { return Ok(()) };
+        let failed = |why| VipError::Address {
+            ip: address.ip,
+            interface: address.interface.clone(),
+            why,
+        };
+        let Some(interface) = snapshot.named(&address.interface) else {
+            return Ok(());
+        };
         self.announcer(interface, snapshot)?;
-        address.add_to(&self.netlink, interface.index).await.map_err(failed)?;
+        address
+            .add_to(&self.netlink, interface.index)
+            .await
+            .map_err(failed)?;
         if let Some(announcer) = self.announcers.get(&interface.index) {
             announcer.announce(address.ip);
         }
@@ -393,11 +568,20 @@ struct Source {
 
 impl Notices {
     fn open() -> Notices {
-        let groups = [MulticastGroup::Link, MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
+        let groups = [
+            MulticastGroup::Link,
+            MulticastGroup::Ipv4Ifaddr,
+            MulticastGroup::Ipv6Ifaddr,
+        ];
         let source = match rtnetlink::new_multicast_connection(&groups) {
-            Ok((connection, _, messages)) => Some(Source { serving: tokio::spawn(connection), messages: Box::pin(messages.map(drop)) }),
+            Ok((connection, _, messages)) => Some(Source {
+                serving: tokio::spawn(connection),
+                messages: Box::pin(messages.map(drop)),
+            }),
             Err(why) => {
-                tracing::warn!("the kernel's notices about addresses cannot be had, they are looked at every {LOOK_EVERY:?}: {why}");
+                tracing::warn!(
+                    "the kernel's notices about addresses cannot be had, they are looked at every {LOOK_EVERY:?}: {why}"
+                );
                 None
             }
         };
@@ -468,11 +652,26 @@ pub(super) fn decide(watched: &Watched, seen: Option<Reason>, now: Instant) -> D
         None => watched.lost.is_some(),
     };
     if watched.on_loss == OnLoss::Fail || !back {
-        return Decision { lost, ..Decision::default() };
+        return Decision {
+            lost,
+            ..Decision::default()
+        };
     }
-    match watched.tried.map(|tried| tried + RESTORE_PAUSE).filter(|next| *next > now) {
-        Some(next) => Decision { lost, restore: false, again: Some(next) },
-        None => Decision { lost, restore: true, again: None },
+    match watched
+        .tried
+        .map(|tried| tried + RESTORE_PAUSE)
+        .filter(|next| *next > now)
+    {
+        Some(next) => Decision {
+            lost,
+            restore: false,
+            again: Some(next),
+        },
+        None => Decision {
+            lost,
+            restore: true,
+            again: None,
+        },
     }
 }
 
@@ -482,10 +681,18 @@ mod tests {
     use crate::interface::{Assigned, Interface};
 
     fn watched(on_loss: OnLoss, lost: Option<Reason>) -> Watched {
-        Watched { on_loss, lost, tried: None }
+        Watched {
+            on_loss,
+            lost,
+            tried: None,
+        }
     }
 
-    const NOTHING: Decision = Decision { lost: None, restore: false, again: None };
+    const NOTHING: Decision = Decision {
+        lost: None,
+        restore: false,
+        again: None,
+    };
 
     #[test]
     fn the_table() {
@@ -493,18 +700,63 @@ mod tests {
         let (deleted, down) = (Some(Reason::Deleted), Some(Reason::InterfaceDown));
         for (on_loss, lost, seen, decision) in [
             (OnLoss::Restore, None, None, NOTHING),
-            (OnLoss::Restore, None, deleted, Decision { lost: deleted, restore: true, again: None }),
-            (OnLoss::Restore, None, down, Decision { lost: down, ..NOTHING }),
+            (
+                OnLoss::Restore,
+                None,
+                deleted,
+                Decision {
+                    lost: deleted,
+                    restore: true,
+                    again: None,
+                },
+            ),
+            (
+                OnLoss::Restore,
+                None,
+                down,
+                Decision {
+                    lost: down,
+                    ..NOTHING
+                },
+            ),
             (OnLoss::Restore, down, down, NOTHING),
             (OnLoss::Restore, down, Some(Reason::InterfaceGone), NOTHING),
-            (OnLoss::Restore, down, deleted, Decision { restore: true, ..NOTHING }),
-            (OnLoss::Restore, down, None, Decision { restore: true, ..NOTHING }),
+            (
+                OnLoss::Restore,
+                down,
+                deleted,
+                Decision {
+                    restore: true,
+                    ..NOTHING
+                },
+            ),
+            (
+                OnLoss::Restore,
+                down,
+                None,
+                Decision {
+                    restore: true,
+                    ..NOTHING
+                },
+            ),
             (OnLoss::Fail, None, None, NOTHING),
-            (OnLoss::Fail, None, deleted, Decision { lost: deleted, ..NOTHING }),
+            (
+                OnLoss::Fail,
+                None,
+                deleted,
+                Decision {
+                    lost: deleted,
+                    ..NOTHING
+                },
+            ),
             (OnLoss::Fail, deleted, deleted, NOTHING),
             (OnLoss::Fail, down, None, NOTHING),
         ] {
-            assert_eq!(decide(&watched(on_loss, lost), seen, now), decision, "{on_loss:?} {lost:?} {seen:?}");
+            assert_eq!(
+                decide(&watched(on_loss, lost), seen, now),
+                decision,
+                "{on_loss:?} {lost:?} {seen:?}"
+            );
         }
     }
 
@@ -514,7 +766,14 @@ mod tests {
         let mut one = watched(OnLoss::Restore, None);
         one.tried = Some(now);
         let later = decide(&one, Some(Reason::Deleted), now + Duration::from_millis(10));
-        assert_eq!(later, Decision { lost: Some(Reason::Deleted), restore: false, again: Some(now + RESTORE_PAUSE) });
+        assert_eq!(
+            later,
+            Decision {
+                lost: Some(Reason::Deleted),
+                restore: false,
+                again: Some(now + RESTORE_PAUSE)
+            }
+        );
         one.lost = later.lost;
         assert!(decide(&one, Some(Reason::Deleted), now + RESTORE_PAUSE).restore);
     }
@@ -522,13 +781,34 @@ mod tests {
     #[test]
     fn what_is_missing() {
         let ip: IpAddr = "10.0.0.100".parse().unwrap();
-        let eth0 = Interface { name: "eth0".into(), index: 2, mac: None, up: true, carrier: true, loopback: false };
-        let there = Assigned { ip, prefix: 24, index: 2, secondary: true, usable: true, broadcast: None };
-        let mut node = Snapshot { interfaces: vec![eth0], addresses: vec![there] };
+        let eth0 = Interface {
+            name: "eth0".into(),
+            index: 2,
+            mac: None,
+            up: true,
+            carrier: true,
+            loopback: false,
+        };
+        let there = Assigned {
+            ip,
+            prefix: 24,
+            index: 2,
+            secondary: true,
+            usable: true,
+            broadcast: None,
+        };
+        let mut node = Snapshot {
+            interfaces: vec![eth0],
+            addresses: vec![there],
+        };
         assert_eq!(missing(&node, ip, "eth0"), None);
         assert_eq!(missing(&node, ip, "eth1"), Some(Reason::InterfaceGone));
         node.addresses[0].index = 3;
-        assert_eq!(missing(&node, ip, "eth0"), Some(Reason::Deleted), "on another interface it is not where it should be");
+        assert_eq!(
+            missing(&node, ip, "eth0"),
+            Some(Reason::Deleted),
+            "on another interface it is not where it should be"
+        );
         node.interfaces[0].carrier = false;
         assert_eq!(missing(&node, ip, "eth0"), Some(Reason::NoCarrier));
         node.interfaces[0].up = false;

@@ -16,7 +16,11 @@ pub fn ask(from: IpAddr, to: SocketAddr) -> std::io::Result<(SocketAddr, String)
 
 /// The same from a certain port, which can be used again at once.
 pub fn ask_from(from: SocketAddr, to: SocketAddr) -> std::io::Result<(SocketAddr, String)> {
-    let socket = socket2::Socket::new(socket2::Domain::for_address(to), socket2::Type::STREAM, None)?;
+    let socket = socket2::Socket::new(
+        socket2::Domain::for_address(to),
+        socket2::Type::STREAM,
+        None,
+    )?;
     socket.bind(&from.into())?;
     if from.port() != 0 {
         socket.set_linger(Some(Duration::ZERO))?;
@@ -66,10 +70,14 @@ impl Long {
             let (host, to, saw, stop) = (host.clone(), to.to_vec(), saw.clone(), stop.clone());
             move || {
                 host.enter().unwrap();
-                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+                let runtime = tokio::runtime::Builder::new_current_thread()
+                    .enable_all()
+                    .build()
+                    .unwrap();
                 runtime.block_on(async {
-                    let all: Vec<_> =
-                        (0..to.len() * count).map(|at| tokio::spawn(one(to[at / count], at, saw.clone(), stop.clone()))).collect();
+                    let all: Vec<_> = (0..to.len() * count)
+                        .map(|at| tokio::spawn(one(to[at / count], at, saw.clone(), stop.clone())))
+                        .collect();
                     for task in all {
                         task.await.unwrap();
                     }
@@ -77,7 +85,9 @@ impl Long {
             }
         });
         let long = Long { saw, stop, thread };
-        crate::nodes::wait("every connection was answered", || long.all().iter().all(|saw| saw.answers > 0));
+        crate::nodes::wait("every connection was answered", || {
+            long.all().iter().all(|saw| saw.answers > 0)
+        });
         long
     }
 
@@ -88,8 +98,11 @@ impl Long {
     /// Waits until every connection that has not failed was answered again some times.
     pub fn answered_again(&self) {
         let before = self.all();
-        let again = |(now, before): (&Saw, &Saw)| now.error.is_some() || now.answers >= before.answers + 3;
-        crate::nodes::wait("answers go on", || self.all().iter().zip(&before).all(again));
+        let again =
+            |(now, before): (&Saw, &Saw)| now.error.is_some() || now.answers >= before.answers + 3;
+        crate::nodes::wait("answers go on", || {
+            self.all().iter().zip(&before).all(again)
+        });
     }
 
     pub fn stop(self) -> Vec<Saw> {
@@ -105,7 +118,12 @@ async fn one(to: SocketAddr, at: usize, saw: Arc<Mutex<Vec<Saw>>>, stop: Arc<Ato
     }
 }
 
-async fn talk(to: SocketAddr, at: usize, saw: &Mutex<Vec<Saw>>, stop: &AtomicBool) -> std::io::Result<()> {
+async fn talk(
+    to: SocketAddr,
+    at: usize,
+    saw: &Mutex<Vec<Saw>>,
+    stop: &AtomicBool,
+) -> std::io::Result<()> {
     let stream = tokio::net::TcpStream::connect(to).await?;
     saw.lock().unwrap()[at].client = Some(stream.local_addr()?);
     let (read, mut write) = stream.into_split();

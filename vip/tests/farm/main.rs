@@ -15,7 +15,9 @@ use std::sync::{Mutex, MutexGuard};
 /// One farm at a time: each has threads enough.
 fn alone() -> MutexGuard<'static, ()> {
     static ALONE: Mutex<()> = Mutex::new(());
-    ALONE.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    ALONE
+        .lock()
+        .unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
 fn vip(ip: &str, port: u16) -> SocketAddr {
@@ -47,10 +49,14 @@ fn every_connection_is_predicted() {
         let answers = servers.lan.hosts[host - 1]
             .inside(|| {
                 let mut answers = Vec::new();
-                for (port, ip) in [BY_IP, BY_PORT].into_iter().flat_map(|port| from.iter().map(move |ip| (port, *ip))) {
+                for (port, ip) in [BY_IP, BY_PORT]
+                    .into_iter()
+                    .flat_map(|port| from.iter().map(move |ip| (port, *ip)))
+                {
                     for _ in 0..2 {
                         let to = vip(if ip.is_ipv4() { V4 } else { V6 }, port);
-                        let (client, server) = ask(ip, to).unwrap_or_else(|why| panic!("{ip} to {to}: {why}"));
+                        let (client, server) =
+                            ask(ip, to).unwrap_or_else(|why| panic!("{ip} to {to}: {why}"));
                         answers.push((client, port, server));
                     }
                 }
@@ -59,13 +65,20 @@ fn every_connection_is_predicted() {
             .unwrap();
         assert_eq!(answers.len(), 1_000);
         for (client, port, server) in answers {
-            assert_eq!(server, servers.whose(2, client, port), "{client} to port {port}");
+            assert_eq!(
+                server,
+                servers.whose(2, client, port),
+                "{client} to port {port}"
+            );
             *counts.entry(server).or_default() += u32::from(port == BY_PORT);
         }
         fragments(&servers, host, &from[..50]);
     }
     assert_eq!(counts.len(), 3);
-    assert!(counts.values().all(|count| (250..420).contains(count)), "{counts:?}");
+    assert!(
+        counts.values().all(|count| (250..420).contains(count)),
+        "{counts:?}"
+    );
 }
 
 /// Datagrams, whole and in many fragments, of one client come to one server, and whole.
@@ -75,7 +88,10 @@ fn fragments(servers: &Servers, host: usize, from: &[IpAddr]) {
             .inside(|| {
                 let socket = UdpSocket::bind(SocketAddr::new(*ip, 0)).unwrap();
                 let to = vip(if ip.is_ipv4() { V4 } else { V6 }, DATAGRAMS);
-                let ask = |length| datagram(&socket, to, length).unwrap_or_else(|why| panic!("{ip}, {length} bytes: {why}"));
+                let ask = |length| {
+                    datagram(&socket, to, length)
+                        .unwrap_or_else(|why| panic!("{ip}, {length} bytes: {why}"))
+                };
                 (socket.local_addr().unwrap(), [ask(100), ask(8_000)])
             })
             .unwrap();
@@ -93,7 +109,10 @@ fn survive(saw: &[Saw], dead: &[usize]) {
     let dead: Vec<String> = dead.iter().map(|number| name(*number)).collect();
     for saw in saw {
         assert!(saw.servers.len() == 1, "a connection was moved: {saw:?}");
-        assert!(dead.contains(&saw.servers[0]) || saw.error.is_none(), "a survivor's connection broke: {saw:?}");
+        assert!(
+            dead.contains(&saw.servers[0]) || saw.error.is_none(),
+            "a survivor's connection broke: {saw:?}"
+        );
     }
 }
 
@@ -102,7 +121,10 @@ fn all_served(servers: &Servers, asked: usize, client: usize) {
     for number in 0..30 {
         let to = everywhere()[number % 2];
         let from = if to.is_ipv4() { "0.0.0.0" } else { "::" };
-        let (client, server) = servers.lan.hosts[client - 1].inside(|| ask(from.parse().unwrap(), to)).unwrap().expect("somebody answers");
+        let (client, server) = servers.lan.hosts[client - 1]
+            .inside(|| ask(from.parse().unwrap(), to))
+            .unwrap()
+            .expect("somebody answers");
         assert_eq!(server, servers.whose(asked, client, BY_PORT));
     }
 }
@@ -113,14 +135,22 @@ fn same_ports(servers: &Servers, client: usize, before: Option<&[String]>) -> Ve
     let answers: Vec<_> = servers.lan.hosts[client - 1]
         .inside(|| {
             let from = |port| SocketAddr::new(format!("10.9.0.{client}").parse().unwrap(), port);
-            ports.map(|port| ask_from(from(port), vip(V4, BY_PORT)).unwrap_or_else(|why| panic!("from {port}: {why}"))).collect()
+            ports
+                .map(|port| {
+                    ask_from(from(port), vip(V4, BY_PORT))
+                        .unwrap_or_else(|why| panic!("from {port}: {why}"))
+                })
+                .collect()
         })
         .unwrap();
     for (client, server) in &answers {
         assert_eq!(*server, servers.whose(2, *client, BY_PORT), "{client}");
     }
     let names: Vec<String> = answers.into_iter().map(|(_, server)| server).collect();
-    assert!(before.is_none_or(|before| before != names), "some are elsewhere than before");
+    assert!(
+        before.is_none_or(|before| before != names),
+        "some are elsewhere than before"
+    );
     names
 }
 
@@ -148,13 +178,18 @@ fn connections_outlive_everything_but_their_server() {
     survive(&second.all(), &[]);
 
     let again = same_ports(&servers, 6, None);
-    servers.ask(1, |farm, now| farm.drain("n4", true, now)).unwrap();
+    servers
+        .ask(1, |farm, now| farm.drain("n4", true, now))
+        .unwrap();
     servers.wait_whole(&[1, 2, 3]);
     same_ports(&servers, 6, Some(&again));
     second.answered_again();
     survive(&second.all(), &[]);
     all_served(&servers, 4, 6);
-    assert!(second.all().iter().any(|saw| saw.servers == [name(4)]), "the drained server has some");
+    assert!(
+        second.all().iter().any(|saw| saw.servers == [name(4)]),
+        "the drained server has some"
+    );
 
     // The new one that answers ARP has directed none of these: those of the drained server, those that the
     // others have from before the third one came back.
@@ -178,7 +213,10 @@ fn a_split_farm_heals() {
     servers.wait_whole(&[1]);
     servers.wait_whole(&[2, 3]);
     assert_eq!((servers.arp(1), servers.arp(3)), (name(1), name(2)));
-    let during = [Long::start(&here, &everywhere(), 20), Long::start(&there, &everywhere(), 20)];
+    let during = [
+        Long::start(&here, &everywhere(), 20),
+        Long::start(&there, &everywhere(), 20),
+    ];
     // Each half has announced the address for the last time but for every minute: an announcement that reaches the
     // other half's clients before the servers have heard each other takes these clients to a server that cannot know.
     std::thread::sleep(vip::farm::limits::ANNOUNCE_AT[4] + std::time::Duration::from_millis(500));
@@ -210,24 +248,51 @@ fn nothing_is_left_behind() {
     assert_eq!(servers.arp(2), name(1));
     servers.kill_daemon(1);
     servers.wait_whole(&[2]);
-    assert!(host.run("nft list tables", "").unwrap().contains("understudy_farm_web_2dshop"));
+    assert!(
+        host.run("nft list tables", "")
+            .unwrap()
+            .contains("understudy_farm_web_2dshop")
+    );
     assert!(host.run("ip -o address", "").unwrap().contains(V4));
     all_served(&servers, 2, 3);
-    let removed = host.inside(|| vip::farm::filter::remove_stale("nft", &["web-shop"])).unwrap().unwrap();
+    let removed = host
+        .inside(|| vip::farm::filter::remove_stale("nft", &["web-shop"]))
+        .unwrap()
+        .unwrap();
     assert_eq!(removed, [""; 0]);
 
     servers.boot(1);
     servers.wait_whole(&[1, 2]);
     all_served(&servers, 1, 3);
-    let removed = host.inside(|| vip::farm::filter::remove_stale("nft", &["another"])).unwrap().unwrap();
+    let removed = host
+        .inside(|| vip::farm::filter::remove_stale("nft", &["another"]))
+        .unwrap()
+        .unwrap();
     assert_eq!(removed, ["understudy_farm_web_2dshop"]);
 
     servers.stop_daemon(1);
-    wait("the other one goes on", || servers.status(2).servers.iter().filter(|server| server.serving).count() == 1);
-    assert_eq!(host.run("nft list tables", "").unwrap(), "table inet firewall\n");
-    assert_eq!(host.run("nft list table inet firewall", "").unwrap(), foreign);
+    wait("the other one goes on", || {
+        servers
+            .status(2)
+            .servers
+            .iter()
+            .filter(|server| server.serving)
+            .count()
+            == 1
+    });
+    assert_eq!(
+        host.run("nft list tables", "").unwrap(),
+        "table inet firewall\n"
+    );
+    assert_eq!(
+        host.run("nft list table inet firewall", "").unwrap(),
+        foreign
+    );
     let addresses = host.run("ip -o address", "").unwrap();
-    assert!(!addresses.contains(V4) && !addresses.contains(V6), "{addresses}");
+    assert!(
+        !addresses.contains(V4) && !addresses.contains(V6),
+        "{addresses}"
+    );
 }
 
 /// What a restart of the firewall's service does, and a reload of the network's: the filter was gone for good.
@@ -239,27 +304,43 @@ fn rules_and_addresses_that_somebody_removes_come_back() {
     long.answered_again();
     // The kernel lists chains in the order in which they were made.
     let chains = |number: usize| {
-        let shown = servers.lan.hosts[number - 1].run("nft list chains", "").unwrap();
-        shown.lines().map(str::to_owned).collect::<std::collections::BTreeSet<_>>()
+        let shown = servers.lan.hosts[number - 1]
+            .run("nft list chains", "")
+            .unwrap();
+        shown
+            .lines()
+            .map(str::to_owned)
+            .collect::<std::collections::BTreeSet<_>>()
     };
     let there = |number: usize| {
-        let shown = servers.lan.hosts[number - 1].run("ip -o address", "").unwrap();
+        let shown = servers.lan.hosts[number - 1]
+            .run("ip -o address", "")
+            .unwrap();
         shown.contains(V4) && shown.contains(V6)
     };
     let told = |number: usize| {
-        wait("it is told", || servers.ask(number, |farm, _| farm.notices()).iter().any(|words| words.contains("put back")));
+        wait("it is told", || {
+            servers
+                .ask(number, |farm, _| farm.notices())
+                .iter()
+                .any(|words| words.contains("put back"))
+        });
         assert_eq!(servers.status(number).trouble, None);
     };
     // The one that answers ARP, and another one.
     for number in [1, 2] {
         let before = chains(number);
-        servers.lan.hosts[number - 1].run("nft flush ruleset", "").unwrap();
+        servers.lan.hosts[number - 1]
+            .run("nft flush ruleset", "")
+            .unwrap();
         let flushed = std::time::Instant::now();
         wait("the rules are back", || chains(number) == before);
         eprintln!("the rules are back after {:.1?}", flushed.elapsed());
         told(number);
         for ip in [format!("{V4}/32"), format!("{V6}/128")] {
-            servers.lan.hosts[number - 1].ip(&format!("address del {ip} dev eth0\n")).unwrap();
+            servers.lan.hosts[number - 1]
+                .ip(&format!("address del {ip} dev eth0\n"))
+                .unwrap();
             wait("the address is back", || there(number));
             told(number);
         }
@@ -270,7 +351,10 @@ fn rules_and_addresses_that_somebody_removes_come_back() {
     let saw = long.stop();
     let broken = saw.iter().filter(|saw| saw.error.is_some()).count();
     eprintln!("{broken} of {} connections broke", saw.len());
-    assert!(saw.iter().all(|saw| saw.servers.len() == 1), "none was moved: {saw:?}");
+    assert!(
+        saw.iter().all(|saw| saw.servers.len() == 1),
+        "none was moved: {saw:?}"
+    );
 }
 
 #[test]
@@ -282,10 +366,19 @@ fn a_missing_nft_or_interface_is_said_before_anything_is_changed() {
     let start = |change: &(dyn Fn(&mut vip::farm::Settings) + Sync)| {
         let mut settings = nodes::settings(2);
         change(&mut settings);
-        host.inside(|| vip::farm::Farm::new(settings, "n1", std::time::Duration::ZERO).err().map(|why| why.to_string())).unwrap().unwrap()
+        host.inside(|| {
+            vip::farm::Farm::new(settings, "n1", std::time::Duration::ZERO)
+                .err()
+                .map(|why| why.to_string())
+        })
+        .unwrap()
+        .unwrap()
     };
     let why = start(&|settings| settings.nft = "/nowhere/nft".into());
-    assert!(why.contains("/nowhere/nft") && why.contains("apt install nftables"), "{why}");
+    assert!(
+        why.contains("/nowhere/nft") && why.contains("apt install nftables"),
+        "{why}"
+    );
     let why = start(&|settings| settings.addresses[0].ip = "10.77.0.1".parse().unwrap());
     assert!(why.contains("10.77.0.1") && why.contains("subnet"), "{why}");
     let why = start(&|settings| settings.addresses[0].interface = Some("eth9".into()));

@@ -56,9 +56,16 @@ pub fn name(number: usize) -> String {
 
 pub fn settings(servers: usize) -> Settings {
     let names: Vec<String> = (1..=servers).map(name).collect();
-    let mut farm = Settings::new("web-shop", &names.iter().map(String::as_str).collect::<Vec<_>>());
+    let mut farm = Settings::new(
+        "web-shop",
+        &names.iter().map(String::as_str).collect::<Vec<_>>(),
+    );
     for (ip, prefix) in [(V4, 16), (V6, 64)] {
-        farm.addresses.push(VirtualAddress { ip: ip.parse().unwrap(), prefix, interface: None });
+        farm.addresses.push(VirtualAddress {
+            ip: ip.parse().unwrap(),
+            prefix,
+            interface: None,
+        });
     }
     let rules = [
         (Protocol::Tcp, BY_IP, Affinity::ClientIp),
@@ -66,7 +73,12 @@ pub fn settings(servers: usize) -> Settings {
         (Protocol::Udp, DATAGRAMS, Affinity::ClientPort),
     ];
     for (protocol, port, affinity) in rules {
-        farm.rules.push(Rule { name: format!("rule-{port}"), protocol, port, affinity });
+        farm.rules.push(Rule {
+            name: format!("rule-{port}"),
+            protocol,
+            port,
+            affinity,
+        });
     }
     // Beats come late on a machine with much else to do; what is tested here is not how soon a loss is seen.
     farm.lost_after = Duration::from_secs(4);
@@ -106,10 +118,13 @@ impl Servers {
             host.enter().unwrap();
             // The threads of a farm that is killed here live on, and put its old rules back over its successor's: its nft goes with it.
             let tools = tempfile::tempdir().unwrap();
-            let nft = std::env::split_paths(&std::env::var_os("PATH").unwrap()).map(|place| place.join("nft")).find(|nft| nft.exists());
+            let nft = std::env::split_paths(&std::env::var_os("PATH").unwrap())
+                .map(|place| place.join("nft"))
+                .find(|nft| nft.exists());
             settings.nft = tools.path().join("nft").display().to_string();
             std::os::unix::fs::symlink(nft.expect("nft is installed"), &settings.nft).unwrap();
-            let mut farm = Farm::new(settings, &name(number), start.elapsed()).expect("the farm starts");
+            let mut farm =
+                Farm::new(settings, &name(number), start.elapsed()).expect("the farm starts");
             farm.set_up(true, start.elapsed());
             daemon(farm, number, &inbox, &peers, &cuts, start);
         });
@@ -125,7 +140,10 @@ impl Servers {
         let (ready, wait) = channel();
         let thread = std::thread::spawn(move || {
             host.enter().unwrap();
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .unwrap();
             runtime.block_on(app(name(number), stopped, ready));
         });
         wait.recv().unwrap();
@@ -179,12 +197,20 @@ impl Servers {
         cuts.clear();
         let all = 1..=self.nodes.len();
         if split {
-            cuts.extend(all.clone().flat_map(|a| all.clone().map(move |b| (a, b))).filter(|(a, b)| half.contains(a) != half.contains(b)));
+            cuts.extend(
+                all.clone()
+                    .flat_map(|a| all.clone().map(move |b| (a, b)))
+                    .filter(|(a, b)| half.contains(a) != half.contains(b)),
+            );
         }
     }
 
     /// Asks the farm of server `number`.
-    pub fn ask<T: Send + 'static>(&self, number: usize, question: impl FnOnce(&mut Farm, Duration) -> T + Send + 'static) -> T {
+    pub fn ask<T: Send + 'static>(
+        &self,
+        number: usize,
+        question: impl FnOnce(&mut Farm, Duration) -> T + Send + 'static,
+    ) -> T {
         let (answer, wait) = channel();
         let node = self.nodes[number - 1].as_ref().expect("its daemon runs");
         let question = Box::new(move |farm: &mut Farm, now| drop(answer.send(question(farm, now))));
@@ -198,14 +224,25 @@ impl Servers {
 
     /// Who gets a client's connection to `port`, in the words of server `number`.
     pub fn whose(&self, number: usize, client: SocketAddr, port: u16) -> String {
-        let answers = self.ask(number, move |farm, _| farm.whose(client.ip(), Some(client.port())));
-        answers.into_iter().find(|answer| answer.port == port).and_then(|answer| answer.server).unwrap_or_default()
+        let answers = self.ask(number, move |farm, _| {
+            farm.whose(client.ip(), Some(client.port()))
+        });
+        answers
+            .into_iter()
+            .find(|answer| answer.port == port)
+            .and_then(|answer| answer.server)
+            .unwrap_or_default()
     }
 
     /// Who answers ARP, in the words of server `number`.
     pub fn arp(&self, number: usize) -> String {
         let status = self.status(number);
-        status.servers.into_iter().find(|server| server.answers_arp).map(|server| server.name).unwrap_or_default()
+        status
+            .servers
+            .into_iter()
+            .find(|server| server.answers_arp)
+            .map(|server| server.name)
+            .unwrap_or_default()
     }
 
     /// Waits until these are one farm that serves everything, and their filters say so.
@@ -214,9 +251,15 @@ impl Servers {
         wait("the farm is whole", || {
             let all: Vec<FarmStatus> = numbers.iter().map(|number| self.status(*number)).collect();
             all.iter().all(|status| {
-                let serving: Vec<_> = status.servers.iter().filter(|server| server.serving && server.share > 0.0).collect();
+                let serving: Vec<_> = status
+                    .servers
+                    .iter()
+                    .filter(|server| server.serving && server.share > 0.0)
+                    .collect();
                 let share: f64 = serving.iter().map(|server| server.share).sum();
-                status.epoch == all[0].epoch && serving.iter().map(|server| &server.name).eq(names.iter()) && share > 0.999
+                status.epoch == all[0].epoch
+                    && serving.iter().map(|server| &server.name).eq(names.iter())
+                    && share > 0.999
             }) && numbers.iter().all(|number| self.accepts(*number))
         });
     }
@@ -248,10 +291,19 @@ pub fn wait(what: &str, mut done: impl FnMut() -> bool) {
     }
 }
 
-fn daemon(mut farm: Farm, number: usize, inbox: &Receiver<Event>, peers: &Peers, cuts: &Cuts, start: Instant) {
+fn daemon(
+    mut farm: Farm,
+    number: usize,
+    inbox: &Receiver<Event>,
+    peers: &Peers,
+    cuts: &Cuts,
+    start: Instant,
+) {
     loop {
         match inbox.recv_timeout(Duration::from_millis(20)) {
-            Ok(Event::Beat(from, bytes)) => farm.on_beat(&from, &bytes, start.elapsed()).expect("a good beat"),
+            Ok(Event::Beat(from, bytes)) => farm
+                .on_beat(&from, &bytes, start.elapsed())
+                .expect("a good beat"),
             Ok(Event::Do(command)) => command(&mut farm, start.elapsed()),
             Ok(Event::Stop) | Err(RecvTimeoutError::Disconnected) => {
                 send(&farm.leave(start.elapsed()), number, peers, cuts);
@@ -297,7 +349,9 @@ async fn app(name: String, stopped: tokio::sync::oneshot::Receiver<()>, ready: S
                     };
                     let mut bytes = vec![0; 65_536];
                     while let Ok((length, from)) = socket.recv_from(&mut bytes).await {
-                        let _ = socket.send_to(format!("{name} {length}").as_bytes(), from).await;
+                        let _ = socket
+                            .send_to(format!("{name} {length}").as_bytes(), from)
+                            .await;
                     }
                 });
             }
@@ -312,7 +366,11 @@ async fn app(name: String, stopped: tokio::sync::oneshot::Receiver<()>, ready: S
                 tokio::task::spawn_local(async move {
                     let mut byte = [0];
                     while matches!(stream.read(&mut byte).await, Ok(1)) {
-                        if stream.write_all(format!("{name}\n").as_bytes()).await.is_err() {
+                        if stream
+                            .write_all(format!("{name}\n").as_bytes())
+                            .await
+                            .is_err()
+                        {
                             return;
                         }
                     }

@@ -27,10 +27,19 @@ pub fn in_own_network(test: &str, work: impl FnOnce()) {
         return work();
     }
     let mut own = Command::new("unshare");
-    own.arg("--net").arg(std::env::current_exe().unwrap()).args(["--exact", test, "--nocapture"]).env(INSIDE, test);
+    own.arg("--net")
+        .arg(std::env::current_exe().unwrap())
+        .args(["--exact", test, "--nocapture"])
+        .env(INSIDE, test);
     let output = own.output().unwrap();
-    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success() && out.contains("1 passed"), "{out}{err}");
+    let (out, err) = (
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr),
+    );
+    assert!(
+        output.status.success() && out.contains("1 passed"),
+        "{out}{err}"
+    );
     eprintln!("{err}");
 }
 
@@ -49,7 +58,16 @@ pub struct Net {
 
 impl Net {
     pub fn new(nodes: u8) -> Net {
-        run(&["ip", "link", "add", "br0", "type", "bridge", "mcast_snooping", "0"]);
+        run(&[
+            "ip",
+            "link",
+            "add",
+            "br0",
+            "type",
+            "bridge",
+            "mcast_snooping",
+            "0",
+        ]);
         run(&["ip", "link", "set", "br0", "up"]);
         let client = Host::new("client", 1);
         // The client never looks for itself: only what it is told moves it.
@@ -57,14 +75,26 @@ impl Net {
         client.sysctl("ipv6/neigh/eth0/base_reachable_time_ms", "3600000");
         client.sysctl("ipv4/neigh/eth0/delay_first_probe_time", "3600");
         client.sysctl("ipv6/neigh/eth0/delay_first_probe_time", "3600");
-        Net { client, nodes: (1..=nodes).map(|number| Host::new(&format!("node{number}"), 10 + number)).collect() }
+        Net {
+            client,
+            nodes: (1..=nodes)
+                .map(|number| Host::new(&format!("node{number}"), 10 + number))
+                .collect(),
+        }
     }
 }
 
 impl Host {
     fn new(name: &str, number: u8) -> Host {
-        let host = Host { name: name.into(), net: Namespace::new().unwrap(), dir: tempfile::tempdir().unwrap() };
-        Namespace::open("/proc/self/ns/net").unwrap().cable(name, &host.net).unwrap();
+        let host = Host {
+            name: name.into(),
+            net: Namespace::new().unwrap(),
+            dir: tempfile::tempdir().unwrap(),
+        };
+        Namespace::open("/proc/self/ns/net")
+            .unwrap()
+            .cable(name, &host.net)
+            .unwrap();
         run(&["ip", "link", "set", name, "master", "br0", "up"]);
         host.sysctl("ipv6/conf/all/accept_dad", "0");
         host.sysctl("ipv6/conf/eth0/accept_dad", "0");
@@ -72,7 +102,9 @@ impl Host {
         host.ip("link set eth0 up");
         host.ip(&format!("address add fd00::{number}/64 dev eth0 nodad"));
         // The switch notices a carrier later; until then it drops.
-        until("the port works", || run(&["ip", "-d", "link", "show", name]).contains("state forwarding"));
+        until("the port works", || {
+            run(&["ip", "-d", "link", "show", name]).contains("state forwarding")
+        });
         host
     }
 
@@ -91,7 +123,10 @@ impl Host {
 
     pub fn snapshot(&self) -> vip::interface::Snapshot {
         self.inside(|| {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .unwrap();
             runtime.block_on(vip::snapshot()).unwrap()
         })
     }
@@ -106,7 +141,10 @@ impl Host {
 
     pub fn has(&self, ip: &str) -> bool {
         let ip: IpAddr = ip.parse().unwrap();
-        self.snapshot().addresses.iter().any(|address| address.ip == ip)
+        self.snapshot()
+            .addresses
+            .iter()
+            .any(|address| address.ip == ip)
     }
 
     pub fn record(&self) -> PathBuf {
@@ -116,14 +154,23 @@ impl Host {
     pub fn manager(&self) -> Node {
         let (sender, events) = channel();
         let record = self.record();
-        let manager = self.inside(|| Manager::new(&record, move |event| drop(sender.send(event))).unwrap());
-        Node { manager, events, seen: Vec::new() }
+        let manager =
+            self.inside(|| Manager::new(&record, move |event| drop(sender.send(event))).unwrap());
+        Node {
+            manager,
+            events,
+            seen: Vec::new(),
+        }
     }
 
     /// Where this host thinks that `ip` is.
     pub fn neighbor(&self, ip: &str) -> String {
         let text = self.ip(&format!("neighbour show {ip} dev eth0"));
-        text.split_whitespace().skip_while(|word| *word != "lladdr").nth(1).unwrap_or_default().to_owned()
+        text.split_whitespace()
+            .skip_while(|word| *word != "lladdr")
+            .nth(1)
+            .unwrap_or_default()
+            .to_owned()
     }
 
     /// Answers every datagram with its name, until it is dropped.
@@ -132,14 +179,21 @@ impl Host {
         for at in ["0.0.0.0", "::"] {
             let socket = self.inside(|| {
                 let any = SocketAddr::new(at.parse().unwrap(), PORT);
-                let socket = socket2::Socket::new(socket2::Domain::for_address(any), socket2::Type::DGRAM, None).unwrap();
+                let socket = socket2::Socket::new(
+                    socket2::Domain::for_address(any),
+                    socket2::Type::DGRAM,
+                    None,
+                )
+                .unwrap();
                 if any.is_ipv6() {
                     socket.set_only_v6(true).unwrap();
                 }
                 socket.bind(&any.into()).unwrap();
                 UdpSocket::from(socket)
             });
-            socket.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+            socket
+                .set_read_timeout(Some(Duration::from_millis(100)))
+                .unwrap();
             let (name, stop) = (self.name.clone(), stop.clone());
             std::thread::spawn(move || {
                 let mut buffer = [0; 64];
@@ -156,20 +210,32 @@ impl Host {
     /// Asks `ip` every two milliseconds until `host` answers; gives how long after `since` that was.
     pub fn reaches(&self, ip: &str, host: &str, since: Instant) -> Duration {
         let to = SocketAddr::new(ip.parse().unwrap(), PORT);
-        let socket = self.inside(|| UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).unwrap());
-        socket.set_read_timeout(Some(Duration::from_millis(2))).unwrap();
+        let socket = self
+            .inside(|| UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).unwrap());
+        socket
+            .set_read_timeout(Some(Duration::from_millis(2)))
+            .unwrap();
         let mut buffer = [0; 64];
         while since.elapsed() < LIMIT {
             let _ = socket.send_to(b"who", to);
             match socket.recv_from(&mut buffer) {
                 Ok((length, _)) if &buffer[..length] == host.as_bytes() => return since.elapsed(),
-                Err(why) if !matches!(why.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::HostUnreachable) => {
+                Err(why)
+                    if !matches!(
+                        why.kind(),
+                        ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::HostUnreachable
+                    ) =>
+                {
                     panic!("{ip}: {why}")
                 }
                 _ => {}
             }
         }
-        panic!("{} does not reach {host} at {ip}: it is at {:?}", self.name, self.neighbor(ip));
+        panic!(
+            "{} does not reach {host} at {ip}: it is at {:?}",
+            self.name,
+            self.neighbor(ip)
+        );
     }
 }
 
@@ -194,7 +260,10 @@ impl Node {
         let deadline = Instant::now() + LIMIT;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            let event = self.events.recv_timeout(left).unwrap_or_else(|_| panic!("it did not happen; seen: {:#?}", self.seen));
+            let event = self
+                .events
+                .recv_timeout(left)
+                .unwrap_or_else(|_| panic!("it did not happen; seen: {:#?}", self.seen));
             let found = wanted(&event);
             self.seen.push(event);
             if let Some(found) = found {

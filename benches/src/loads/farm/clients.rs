@@ -71,7 +71,11 @@ pub fn rate_with<T>(
             Ok(())
         };
         let threads: Vec<_> = (0..4).map(|_| scope.spawn(one)).collect();
-        threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+        threads.into_iter().try_for_each(|thread| {
+            thread
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
     })
     .map(|()| turns.into_inner() as f64 / start.elapsed().as_secs_f64())
 }
@@ -118,7 +122,11 @@ impl Long {
         let stop = Arc::new(AtomicBool::new(false));
         let (mut saw, mut threads) = (Vec::new(), Vec::new());
         for _ in 0..count {
-            let (host, stop, mine) = (host.clone(), stop.clone(), Arc::new(Mutex::new(Saw::default())));
+            let (host, stop, mine) = (
+                host.clone(),
+                stop.clone(),
+                Arc::new(Mutex::new(Saw::default())),
+            );
             saw.push(mine.clone());
             threads.push(std::thread::spawn(move || {
                 if talk(&host, to, &mine, &stop).is_err()
@@ -131,14 +139,20 @@ impl Long {
         let long = Long { saw, stop, threads };
         let deadline = Instant::now() + Duration::from_secs(30);
         while long.look().iter().any(|saw| saw.servers.is_empty()) {
-            anyhow::ensure!(Instant::now() < deadline, "not all long connections were answered");
+            anyhow::ensure!(
+                Instant::now() < deadline,
+                "not all long connections were answered"
+            );
             std::thread::sleep(Duration::from_millis(5));
         }
         Ok(long)
     }
 
     fn look(&self) -> Vec<Saw> {
-        self.saw.iter().filter_map(|saw| saw.lock().ok().map(|saw| saw.clone())).collect()
+        self.saw
+            .iter()
+            .filter_map(|saw| saw.lock().ok().map(|saw| saw.clone()))
+            .collect()
     }
 
     /// What they saw since the last time; connections that are waiting at this moment count with what they waited.

@@ -45,16 +45,46 @@ impl Load for FarmLoad {
     fn metrics(&self) -> &'static [Metric] {
         &const {
             [
-                Metric { name: SPREAD, unit: "" },
-                Metric { name: PREDICTED, unit: "" },
-                Metric { name: CONNECTIONS, unit: "/s" },
-                Metric { name: REQUESTS, unit: "/s" },
-                Metric { name: KILLED_RESET, unit: "" },
-                Metric { name: KILLED_TAKEN, unit: "s" },
-                Metric { name: RETURNED, unit: "" },
-                Metric { name: DRAINED, unit: "" },
-                Metric { name: ARP_RESET, unit: "" },
-                Metric { name: ARP_STALL, unit: "s" },
+                Metric {
+                    name: SPREAD,
+                    unit: "",
+                },
+                Metric {
+                    name: PREDICTED,
+                    unit: "",
+                },
+                Metric {
+                    name: CONNECTIONS,
+                    unit: "/s",
+                },
+                Metric {
+                    name: REQUESTS,
+                    unit: "/s",
+                },
+                Metric {
+                    name: KILLED_RESET,
+                    unit: "",
+                },
+                Metric {
+                    name: KILLED_TAKEN,
+                    unit: "s",
+                },
+                Metric {
+                    name: RETURNED,
+                    unit: "",
+                },
+                Metric {
+                    name: DRAINED,
+                    unit: "",
+                },
+                Metric {
+                    name: ARP_RESET,
+                    unit: "",
+                },
+                Metric {
+                    name: ARP_STALL,
+                    unit: "s",
+                },
             ]
         }
     }
@@ -64,7 +94,11 @@ impl Load for FarmLoad {
             [
                 Aim::ours(SPREAD, Reference::Itself, Bound::AtMost(0.05)),
                 Aim::ours(PREDICTED, Reference::Itself, Bound::AtLeast(1.0)),
-                Aim::ours(CONNECTIONS, Reference::To(Column::Plain), Bound::AtLeast(0.75)),
+                Aim::ours(
+                    CONNECTIONS,
+                    Reference::To(Column::Plain),
+                    Bound::AtLeast(0.75),
+                ),
                 Aim::ours(REQUESTS, Reference::To(Column::Plain), Bound::AtLeast(0.75)),
                 Aim::ours(KILLED_RESET, Reference::Itself, Bound::AtMost(0.0)),
                 Aim::ours(KILLED_TAKEN, Reference::Itself, Bound::AtMost(1.2)),
@@ -81,7 +115,10 @@ impl Load for FarmLoad {
     }
 
     fn needs(&self) -> Needs {
-        Needs { no_engines: true, ..Needs::default() }
+        Needs {
+            no_engines: true,
+            ..Needs::default()
+        }
     }
 
     fn prepare(&mut self, _: &mut Rig, _: Column) -> Result<()> {
@@ -102,7 +139,10 @@ impl Load for FarmLoad {
         let client = servers.lan.hosts[CLIENT].clone();
         let mut readings = Readings::new();
         readings.insert(CONNECTIONS, rate(&client, time, || once(to).map(drop))?);
-        readings.insert(REQUESTS, rate_with(&client, time, || Asking::new(to), Asking::ask)?);
+        readings.insert(
+            REQUESTS,
+            rate_with(&client, time, || Asking::new(to), Asking::ask)?,
+        );
         if column == Column::Ours {
             readings.extend(spread(servers, rig.size(3_000, 300))?);
             readings.extend(deaths(servers)?);
@@ -121,16 +161,25 @@ fn vip() -> Result<SocketAddr> {
 
 fn spread(servers: &Servers, count: usize) -> Result<Vec<(&'static str, f64)>> {
     let (host, to) = (servers.lan.hosts[CLIENT].clone(), vip()?);
-    let asked: Vec<(SocketAddr, String)> = host.inside(|| (0..count).map(|_| once(to)).collect::<Result<_>>())??;
-    let mut counts: BTreeMap<&str, usize> = (1..=SERVERS).map(|number| (["n1", "n2", "n3"][number - 1], 0)).collect();
+    let asked: Vec<(SocketAddr, String)> =
+        host.inside(|| (0..count).map(|_| once(to)).collect::<Result<_>>())??;
+    let mut counts: BTreeMap<&str, usize> = (1..=SERVERS)
+        .map(|number| (["n1", "n2", "n3"][number - 1], 0))
+        .collect();
     let mut predicted = 0;
     for (client, server) in &asked {
         predicted += usize::from(servers.whose(1, *client)?.as_ref() == Some(server));
         *counts.entry(server).or_default() += 1;
     }
     let even = count as f64 / SERVERS as f64;
-    let furthest = counts.values().map(|count| (*count as f64 / even - 1.0).abs()).fold(0.0, f64::max);
-    Ok(vec![(SPREAD, furthest), (PREDICTED, predicted as f64 / count as f64)])
+    let furthest = counts
+        .values()
+        .map(|count| (*count as f64 / even - 1.0).abs())
+        .fold(0.0, f64::max);
+    Ok(vec![
+        (SPREAD, furthest),
+        (PREDICTED, predicted as f64 / count as f64),
+    ])
 }
 
 /// Broken or moved, of those that were not at `dead`.
@@ -144,8 +193,12 @@ fn harmed(saw: &[Saw], dead: &str) -> f64 {
 fn deaths(servers: &mut Servers) -> Result<Vec<(&'static str, f64)>> {
     let client = servers.lan.hosts[CLIENT].clone();
     let arp = number_of_arp(servers, 1)?;
-    let other = (1..=SERVERS).find(|number| *number != arp).context("there are three")?;
-    let third = (1..=SERVERS).rfind(|number| *number != arp && *number != other).context("there are three")?;
+    let other = (1..=SERVERS)
+        .find(|number| *number != arp)
+        .context("there are three")?;
+    let third = (1..=SERVERS)
+        .rfind(|number| *number != arp && *number != other)
+        .context("there are three")?;
     let ports = ports_of(servers, arp, &name(other))?;
     let long = Long::start(&client, vip()?, LONG)?;
 
@@ -174,7 +227,12 @@ fn deaths(servers: &mut Servers) -> Result<Vec<(&'static str, f64)>> {
     settle();
     let saw = younger.take();
     let lost = name(arp);
-    let stall = saw.iter().filter(|saw| saw.servers.first() != Some(&lost)).map(|saw| saw.stall).max().unwrap_or_default();
+    let stall = saw
+        .iter()
+        .filter(|saw| saw.servers.first() != Some(&lost))
+        .map(|saw| saw.stall)
+        .max()
+        .unwrap_or_default();
     let arp_killed = harmed(&saw, &lost);
 
     servers.ask(other, {
@@ -207,7 +265,11 @@ fn settle() {
 
 fn number_of_arp(servers: &Servers, asked: usize) -> Result<usize> {
     let status = servers.ask(asked, |farm, now| farm.status(now))?;
-    let at = status.servers.iter().position(|server| server.answers_arp).context("nobody answers ARP")?;
+    let at = status
+        .servers
+        .iter()
+        .position(|server| server.answers_arp)
+        .context("nobody answers ARP")?;
     Ok(at + 1)
 }
 
@@ -220,7 +282,11 @@ fn ports_of(servers: &Servers, asked: usize, server: &str) -> Result<Vec<u16>> {
             ports.push(port);
         }
     }
-    ensure!(ports.len() > 100, "{server} has {} of 1,000 ports", ports.len());
+    ensure!(
+        ports.len() > 100,
+        "{server} has {} of 1,000 ports",
+        ports.len()
+    );
     Ok(ports)
 }
 
@@ -230,9 +296,13 @@ fn until_answered(client: &Namespace, ports: Vec<u16>, start: Instant) -> Result
     let to = SocketAddrV4::new(VIP.parse()?, PORT);
     let trying = std::thread::spawn(move || {
         client.enter()?;
-        let answered = ports.into_iter().any(|port| attempt(to, port, Duration::from_millis(50)).is_ok());
+        let answered = ports
+            .into_iter()
+            .any(|port| attempt(to, port, Duration::from_millis(50)).is_ok());
         ensure!(answered, "the dead server's share was never answered");
         Ok(start.elapsed())
     });
-    trying.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    trying
+        .join()
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

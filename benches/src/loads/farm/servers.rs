@@ -47,9 +47,21 @@ pub fn name(number: usize) -> String {
 
 fn settings(servers: usize) -> Result<Settings> {
     let names: Vec<String> = (1..=servers).map(name).collect();
-    let mut farm = Settings::new("bench", &names.iter().map(String::as_str).collect::<Vec<_>>());
-    farm.addresses.push(VirtualAddress { ip: VIP.parse()?, prefix: 16, interface: None });
-    farm.rules.push(Rule { name: "port".into(), protocol: Protocol::Tcp, port: PORT, affinity: Affinity::ClientPort });
+    let mut farm = Settings::new(
+        "bench",
+        &names.iter().map(String::as_str).collect::<Vec<_>>(),
+    );
+    farm.addresses.push(VirtualAddress {
+        ip: VIP.parse()?,
+        prefix: 16,
+        interface: None,
+    });
+    farm.rules.push(Rule {
+        name: "port".into(),
+        protocol: Protocol::Tcp,
+        port: PORT,
+        affinity: Affinity::ClientPort,
+    });
     Ok(farm)
 }
 
@@ -71,7 +83,8 @@ impl Servers {
     }
 
     fn application(&self, number: usize) -> Result<()> {
-        let listener = self.lan.hosts[number - 1].inside(|| TcpListener::bind(("0.0.0.0", PORT)))??;
+        let listener =
+            self.lan.hosts[number - 1].inside(|| TcpListener::bind(("0.0.0.0", PORT)))??;
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let line = format!("{}\n", name(number));
@@ -84,12 +97,16 @@ impl Servers {
     /// Starts the farm on server `number`.
     pub fn boot(&mut self, number: usize) -> Result<()> {
         let (events, inbox) = channel();
-        self.peers.lock().map_err(|_| anyhow::anyhow!("a daemon panicked"))?[number - 1] = Some(events.clone());
+        self.peers
+            .lock()
+            .map_err(|_| anyhow::anyhow!("a daemon panicked"))?[number - 1] = Some(events.clone());
         let (peers, start) = (self.peers.clone(), self.start);
         let settings = settings(self.nodes.len())?;
         let daemon = self.lan.hosts[number - 1].inside(|| {
             let farm = Farm::new(settings, &name(number), start.elapsed())?;
-            anyhow::Ok(std::thread::spawn(move || drive(farm, number, &inbox, &peers, start)))
+            anyhow::Ok(std::thread::spawn(move || {
+                drive(farm, number, &inbox, &peers, start)
+            }))
         })??;
         self.nodes[number - 1] = Some(Node { events, daemon });
         Ok(())
@@ -107,16 +124,26 @@ impl Servers {
         }
         if let Some(node) = self.nodes[number - 1].take() {
             let _ = node.events.send(how);
-            node.daemon.join().map_err(|_| anyhow::anyhow!("a daemon panicked"))?;
+            node.daemon
+                .join()
+                .map_err(|_| anyhow::anyhow!("a daemon panicked"))?;
         }
         Ok(())
     }
 
     /// Asks the farm of server `number`.
-    pub fn ask<T: Send + 'static>(&self, number: usize, question: impl FnOnce(&mut Farm, Duration) -> T + Send + 'static) -> Result<T> {
+    pub fn ask<T: Send + 'static>(
+        &self,
+        number: usize,
+        question: impl FnOnce(&mut Farm, Duration) -> T + Send + 'static,
+    ) -> Result<T> {
         let (answer, wait) = channel();
-        let node = self.nodes[number - 1].as_ref().context("its daemon does not run")?;
-        let _ = node.events.send(Event::Do(Box::new(move |farm, now| drop(answer.send(question(farm, now))))));
+        let node = self.nodes[number - 1]
+            .as_ref()
+            .context("its daemon does not run")?;
+        let _ = node.events.send(Event::Do(Box::new(move |farm, now| {
+            drop(answer.send(question(farm, now)))
+        })));
         wait.recv().context("a daemon has ended")
     }
 
@@ -125,9 +152,19 @@ impl Servers {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
             let status = self.ask(number, |farm, now| farm.status(now))?;
-            let serving = status.servers.iter().filter(|server| server.serving && server.share > 0.0).count();
-            let mut running = (1..=self.nodes.len()).filter(|number| self.nodes[number - 1].is_some());
-            if serving == count && running.all(|number| self.ask(number, |farm, _| farm.takes_its_share()).unwrap_or(false)) {
+            let serving = status
+                .servers
+                .iter()
+                .filter(|server| server.serving && server.share > 0.0)
+                .count();
+            let mut running =
+                (1..=self.nodes.len()).filter(|number| self.nodes[number - 1].is_some());
+            if serving == count
+                && running.all(|number| {
+                    self.ask(number, |farm, _| farm.takes_its_share())
+                        .unwrap_or(false)
+                })
+            {
                 return Ok(());
             }
             if Instant::now() > deadline {
@@ -139,7 +176,9 @@ impl Servers {
 
     /// Who gets the client's connection.
     pub fn whose(&self, number: usize, client: SocketAddr) -> Result<Option<String>> {
-        let answers = self.ask(number, move |farm, _| farm.whose(client.ip(), Some(client.port())))?;
+        let answers = self.ask(number, move |farm, _| {
+            farm.whose(client.ip(), Some(client.port()))
+        })?;
         Ok(answers.into_iter().next().and_then(|answer| answer.server))
     }
 }
@@ -160,7 +199,11 @@ fn answer(mut stream: TcpStream, line: &[u8]) {
 fn drive(mut farm: Farm, number: usize, inbox: &Receiver<Event>, peers: &Peers, start: Instant) {
     farm.set_up(true, start.elapsed());
     let send = |bytes: &[u8]| {
-        for (at, peer) in peers.lock().iter().flat_map(|peers| peers.iter().enumerate()) {
+        for (at, peer) in peers
+            .lock()
+            .iter()
+            .flat_map(|peers| peers.iter().enumerate())
+        {
             if let Some(peer) = peer.as_ref().filter(|_| at + 1 != number) {
                 let _ = peer.send(Event::Beat(number, bytes.to_vec()));
             }
@@ -168,7 +211,9 @@ fn drive(mut farm: Farm, number: usize, inbox: &Receiver<Event>, peers: &Peers, 
     };
     loop {
         match inbox.recv_timeout(Duration::from_millis(20)) {
-            Ok(Event::Beat(from, bytes)) => drop(farm.on_beat(&name(from), &bytes, start.elapsed())),
+            Ok(Event::Beat(from, bytes)) => {
+                drop(farm.on_beat(&name(from), &bytes, start.elapsed()))
+            }
             Ok(Event::Do(command)) => command(&mut farm, start.elapsed()),
             Ok(Event::Kill) => return std::mem::forget(farm),
             Ok(Event::Stop) | Err(RecvTimeoutError::Disconnected) => return,

@@ -26,7 +26,13 @@ pub fn stop(args: &OrderArgs, global: &Global) -> Outcome {
 }
 
 pub fn restart(args: &OrderArgs, global: &Global) -> Outcome {
-    Given::new(Order::Restart, &args.module, args.node.as_deref(), &args.pace).carry(global)
+    Given::new(
+        Order::Restart,
+        &args.module,
+        args.node.as_deref(),
+        &args.pace,
+    )
+    .carry(global)
 }
 
 pub fn swap(args: &ModuleArgs, global: &Global) -> Outcome {
@@ -35,11 +41,29 @@ pub fn swap(args: &ModuleArgs, global: &Global) -> Outcome {
 
 pub fn promote(args: &PromoteArgs, global: &Global) -> Outcome {
     if args.replace.is_some() && args.accept != Some(Accept::First) {
-        let (why, cure) = ("--replace is for the very first start", "use it with `--accept first`, or leave it out");
-        return Err(Failure::new(FailureKind::Usage, format!("cannot promote {}", args.module), why, cure));
+        let (why, cure) = (
+            "--replace is for the very first start",
+            "use it with `--accept first`, or leave it out",
+        );
+        return Err(Failure::new(
+            FailureKind::Usage,
+            format!("cannot promote {}", args.module),
+            why,
+            cure,
+        ));
     }
-    let given = Given::new(Order::Promote, &args.module, args.node.as_deref(), &args.pace);
-    Given { accept: args.accept, replace: args.replace.as_deref(), ..given }.carry(global)
+    let given = Given::new(
+        Order::Promote,
+        &args.module,
+        args.node.as_deref(),
+        &args.pace,
+    );
+    Given {
+        accept: args.accept,
+        replace: args.replace.as_deref(),
+        ..given
+    }
+    .carry(global)
 }
 
 /// An order as it was typed.
@@ -55,7 +79,14 @@ struct Given<'a> {
 
 impl<'a> Given<'a> {
     fn new(order: Order, module: &'a str, node: Option<&'a str>, pace: &'a Pace) -> Given<'a> {
-        Given { order, module, node, accept: None, replace: None, pace }
+        Given {
+            order,
+            module,
+            node,
+            accept: None,
+            replace: None,
+            pace,
+        }
     }
 
     fn ask(&self, global: &Global) -> Result<Ordered, Failure> {
@@ -74,7 +105,9 @@ impl<'a> Given<'a> {
         let before = node::module(global, self.module)?;
         match self.accept {
             // Where there are copies already, the daemon refuses the word.
-            Some(Accept::First) if before.is_new() => look(&before, self.node, self.replace, global)?,
+            Some(Accept::First) if before.is_new() => {
+                look(&before, self.node, self.replace, global)?
+            }
             Some(accept) => self.tell_loss(accept, &before, global),
             None => {}
         }
@@ -84,10 +117,23 @@ impl<'a> Given<'a> {
             return Ok(());
         }
         let started = Instant::now();
-        let names: Vec<String> = before.nodes.iter().filter(|on| on.reachable).map(|on| on.node.clone()).collect();
-        let mut steps = if self.pace.no_wait { None } else { Some(Steps::follow(self.module, &names, global)) };
+        let names: Vec<String> = before
+            .nodes
+            .iter()
+            .filter(|on| on.reachable)
+            .map(|on| on.node.clone())
+            .collect();
+        let mut steps = if self.pace.no_wait {
+            None
+        } else {
+            Some(Steps::follow(self.module, &names, global))
+        };
         let answer = self.ask(global)?;
-        let goal = Goal { order: self.order, targets: told(&answer), before };
+        let goal = Goal {
+            order: self.order,
+            targets: told(&answer),
+            before,
+        };
         match &mut steps {
             Some(steps) => self.follow(&goal, steps, started, global)?,
             None => self.tell_ordered(&answer, global),
@@ -99,7 +145,9 @@ impl<'a> Given<'a> {
         let target = self.node.unwrap_or(&before.node);
         let text = words(accept, before, target);
         if global.json {
-            output::object(&json!({ "event": "loss", "accept": cluster::failover::Accept::from(accept), "text": text }));
+            output::object(
+                &json!({ "event": "loss", "accept": cluster::failover::Accept::from(accept), "text": text }),
+            );
         } else {
             output::line(&output::one_line(&text));
         }
@@ -111,7 +159,12 @@ impl<'a> Given<'a> {
             json!({ "schema": output::SCHEMA, "event": "ordered", "module": self.module, "verb": self.order.verb(), "nodes": nodes })
                 .to_string()
         } else {
-            format!("{}: {} ordered on {}", self.module, self.order.verb(), nodes.join(", "))
+            format!(
+                "{}: {} ordered on {}",
+                self.module,
+                self.order.verb(),
+                nodes.join(", ")
+            )
         });
     }
 
@@ -133,9 +186,23 @@ impl<'a> Given<'a> {
                     self.tell_done(&now, started, global);
                     return Ok(());
                 }
-                Progress::Failed(why) => return Err(self.ended(FailureKind::Failed, "did not do what was ordered", &why, &now)),
-                Progress::Stuck(why) if stuck.get_or_insert_with(Instant::now).elapsed() >= SETTLED => {
-                    return Err(self.ended(FailureKind::Refused, "cannot go on by itself", &why, &now));
+                Progress::Failed(why) => {
+                    return Err(self.ended(
+                        FailureKind::Failed,
+                        "did not do what was ordered",
+                        &why,
+                        &now,
+                    ));
+                }
+                Progress::Stuck(why)
+                    if stuck.get_or_insert_with(Instant::now).elapsed() >= SETTLED =>
+                {
+                    return Err(self.ended(
+                        FailureKind::Refused,
+                        "cannot go on by itself",
+                        &why,
+                        &now,
+                    ));
                 }
                 _ if started.elapsed() >= self.pace.timeout => return Err(self.timed_out(steps)),
                 _ => {}
@@ -144,26 +211,53 @@ impl<'a> Given<'a> {
     }
 
     fn ended(&self, kind: FailureKind, what: &str, why: &str, now: &ModuleStatus) -> Failure {
-        let waits = |codes: &[&str]| now.nodes.iter().any(|on| codes.contains(&on.reason_code.as_str()));
-        let cure = if waits(&["first_start"]) {
-            format!("on the node with the good data: `understudy promote {} --accept first`", self.module)
-        } else if waits(&["split", "split_serving", "unusable"]) {
-            format!("see `understudy promote --help`, and `understudy log {}`", self.module)
-        } else {
-            format!("see `understudy status {0}` and `understudy log {0}`", self.module)
+        let waits = |codes: &[&str]| {
+            now.nodes
+                .iter()
+                .any(|on| codes.contains(&on.reason_code.as_str()))
         };
-        Failure::new(kind, format!("{} {}: {what}", self.order.verb(), self.module), why, cure)
+        let cure = if waits(&["first_start"]) {
+            format!(
+                "on the node with the good data: `understudy promote {} --accept first`",
+                self.module
+            )
+        } else if waits(&["split", "split_serving", "unusable"]) {
+            format!(
+                "see `understudy promote --help`, and `understudy log {}`",
+                self.module
+            )
+        } else {
+            format!(
+                "see `understudy status {0}` and `understudy log {0}`",
+                self.module
+            )
+        };
+        Failure::new(
+            kind,
+            format!("{} {}: {what}", self.order.verb(), self.module),
+            why,
+            cure,
+        )
     }
 
     fn timed_out(&self, steps: &Steps) -> Failure {
         let what = format!("{} {} is not done yet", self.order.verb(), self.module);
-        let last = steps.last().map(|entry| format!("; last on {}: {}", entry.node, entry.reason)).unwrap_or_default();
-        let why = format!("{} passed{last}", humantime::format_duration(self.pace.timeout));
+        let last = steps
+            .last()
+            .map(|entry| format!("; last on {}: {}", entry.node, entry.reason))
+            .unwrap_or_default();
+        let why = format!(
+            "{} passed{last}",
+            humantime::format_duration(self.pace.timeout)
+        );
         Failure::new(
             FailureKind::TimedOut,
             what,
             why,
-            format!("it goes on; see `understudy status {0}` and `understudy log {0}`", self.module),
+            format!(
+                "it goes on; see `understudy status {0}` and `understudy log {0}`",
+                self.module
+            ),
         )
     }
 
@@ -184,7 +278,10 @@ impl<'a> Given<'a> {
                     .to_string(),
             );
         } else {
-            output::line(&format!("{} ({seconds:.1} s)", render::cluster::summary(now)));
+            output::line(&format!(
+                "{} ({seconds:.1} s)",
+                render::cluster::summary(now)
+            ));
         }
     }
 }
@@ -196,9 +293,19 @@ fn told(answer: &Ordered) -> Vec<String> {
 
 /// Some nodes have got the order and one has not: what could be done is done, and the rest is said.
 pub fn not_told(module: &str, answer: &Ordered) -> Outcome {
-    let Some(Missed { node, error, verb }) = &answer.failed else { return Ok(()) };
-    let cure = format!("it was done on {}; on {node}: `understudy {verb} {module} --node {node}` when it is back", told(answer).join(", "));
-    Err(Failure::new(FailureKind::Failed, format!("{verb} {module}: {node} did not take the order"), error, cure))
+    let Some(Missed { node, error, verb }) = &answer.failed else {
+        return Ok(());
+    };
+    let cure = format!(
+        "it was done on {}; on {node}: `understudy {verb} {module} --node {node}` when it is back",
+        told(answer).join(", ")
+    );
+    Err(Failure::new(
+        FailureKind::Failed,
+        format!("{verb} {module}: {node} did not take the order"),
+        error,
+        cure,
+    ))
 }
 
 /// What an order would lead to.
@@ -211,12 +318,22 @@ pub fn tell_dry(module: &str, verb: &str, answer: &Ordered, global: &Global) {
         return;
     }
     for one in &answer.nodes {
-        output::line(&output::one_line(&format!("{module} on {}: would follow: {}", one.node, one.follows)));
+        output::line(&output::one_line(&format!(
+            "{module} on {}: would follow: {}",
+            one.node, one.follows
+        )));
     }
     if let Some(missed) = &answer.failed {
-        output::line(&output::one_line(&format!("{module} on {}: would fail: {}", missed.node, missed.error)));
+        output::line(&output::one_line(&format!(
+            "{module} on {}: would fail: {}",
+            missed.node, missed.error
+        )));
     }
-    let steps = answer.chain.iter().zip(1..).map(|(step, number)| format!("{number}. {step}"));
+    let steps = answer
+        .chain
+        .iter()
+        .zip(1..)
+        .map(|(step, number)| format!("{number}. {step}"));
     for line in steps.chain(answer.last_time.clone()) {
         output::line(&output::one_line(&line));
     }
@@ -226,8 +343,16 @@ pub fn tell_dry(module: &str, verb: &str, answer: &Ordered, global: &Global) {
 // them is named the good side, and the one that looks like the wrong one needs a further word.
 
 /// Shows both sides, and what is lost where the daemon will take `target` (else this node) for the good one.
-fn look(module: &ModuleStatus, target: Option<&str>, replace: Option<&str>, global: &Global) -> Outcome {
-    let asked = Request::FirstLook { module: module.name.clone(), node: target.map(str::to_owned) };
+fn look(
+    module: &ModuleStatus,
+    target: Option<&str>,
+    replace: Option<&str>,
+    global: &Global,
+) -> Outcome {
+    let asked = Request::FirstLook {
+        module: module.name.clone(),
+        node: target.map(str::to_owned),
+    };
     let found: Sides = node::ask(global, &asked, node::ANSWER)?;
     let words = words(Accept::First, module, &found.target);
     if global.json {
@@ -239,8 +364,13 @@ fn look(module: &ModuleStatus, target: Option<&str>, replace: Option<&str>, glob
         return Ok(());
     }
     for one in &found.sides {
-        let files = one.has.iter().flat_map(|has| render::newest_files(&has.newest_files));
-        std::iter::once(side(one)).chain(files).for_each(|line| output::line(&output::one_line(&line)));
+        let files = one
+            .has
+            .iter()
+            .flat_map(|has| render::newest_files(&has.newest_files));
+        std::iter::once(side(one))
+            .chain(files)
+            .for_each(|line| output::line(&output::one_line(&line)));
     }
     if found.doubt.is_none() || replace.is_some() {
         output::line(&output::one_line(&words));
@@ -253,27 +383,54 @@ fn side(side: &SideOf) -> String {
     let name = &side.node;
     let Some(has) = &side.has else {
         let why = side.error.as_deref().unwrap_or("no reason given");
-        return format!("{name}: not known what it has ({why}); whatever it is, it is kept there when {name} follows");
+        return format!(
+            "{name}: not known what it has ({why}); whatever it is, it is kept there when {name} follows"
+        );
     };
-    let missing: Vec<String> = has.missing.iter().map(|path| path.display().to_string()).collect();
-    let missing = if missing.is_empty() { String::new() } else { format!(" ({} does not exist)", missing.join(", ")) };
+    let missing: Vec<String> = has
+        .missing
+        .iter()
+        .map(|path| path.display().to_string())
+        .collect();
+    let missing = if missing.is_empty() {
+        String::new()
+    } else {
+        format!(" ({} does not exist)", missing.join(", "))
+    };
     if has.files == 0 {
         return format!("{name}: no files{missing}");
     }
     let least = if has.complete { "" } else { "at least " };
-    let newest = has.newest.as_ref().map(|newest| format!(", the newest of {newest}")).unwrap_or_default();
-    format!("{name}: {least}{} files, {}{newest}{missing}", has.files, render::bytes(has.bytes))
+    let newest = has
+        .newest
+        .as_ref()
+        .map(|newest| format!(", the newest of {newest}"))
+        .unwrap_or_default();
+    format!(
+        "{name}: {least}{} files, {}{newest}{missing}",
+        has.files,
+        render::bytes(has.bytes)
+    )
 }
 
 /// `target` becomes primary.
 fn words(accept: Accept, module: &ModuleStatus, target: &str) -> String {
     let here = module.on(target);
-    let other = module.other(target).map_or("the other node", |on| on.node.as_str());
+    let other = module
+        .other(target)
+        .map_or("the other node", |on| on.node.as_str());
     let directories = match module.directories.as_slice() {
         [] => "its directories".to_owned(),
-        some => some.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(", "),
+        some => some
+            .iter()
+            .map(|path| path.display().to_string())
+            .collect::<Vec<_>>()
+            .join(", "),
     };
-    let since = here.and_then(|on| on.since.as_deref()).map(|since| format!(" (as it is since {since})")).unwrap_or_default();
+    let since = here
+        .and_then(|on| on.since.as_deref())
+        .map(|since| format!(" (as it is since {since})"))
+        .unwrap_or_default();
     match accept {
         Accept::First => format!(
             "{target} is the good side: {directories} on {other} becomes a copy of it, and what lies there on {other} now is replaced"
@@ -307,11 +464,30 @@ mod tests {
 
     #[test]
     fn both_sides_are_told_as_they_are() {
-        let files = Side { files: 12, bytes: 2048, newest: Some("2026-01-02T03:04:05.000Z".into()), ..Side::default() };
-        let none = Side { complete: true, missing: vec!["/srv/db".into()], ..Side::default() };
-        let of = |node: &str, has: Option<Side>, error: Option<&str>| SideOf { node: node.into(), has, error: error.map(str::to_owned) };
-        assert_eq!(side(&of("a", Some(files), None)), "a: at least 12 files, 2.0 KiB, the newest of 2026-01-02T03:04:05.000Z");
-        assert_eq!(side(&of("b", Some(none), None)), "b: no files (/srv/db does not exist)");
+        let files = Side {
+            files: 12,
+            bytes: 2048,
+            newest: Some("2026-01-02T03:04:05.000Z".into()),
+            ..Side::default()
+        };
+        let none = Side {
+            complete: true,
+            missing: vec!["/srv/db".into()],
+            ..Side::default()
+        };
+        let of = |node: &str, has: Option<Side>, error: Option<&str>| SideOf {
+            node: node.into(),
+            has,
+            error: error.map(str::to_owned),
+        };
+        assert_eq!(
+            side(&of("a", Some(files), None)),
+            "a: at least 12 files, 2.0 KiB, the newest of 2026-01-02T03:04:05.000Z"
+        );
+        assert_eq!(
+            side(&of("b", Some(none), None)),
+            "b: no files (/srv/db does not exist)"
+        );
         assert!(side(&of("b", None, Some("silent"))).contains("not known what it has (silent)"));
     }
 
@@ -323,11 +499,21 @@ mod tests {
         }))
         .expect("a module");
         let first = words(Accept::First, &module, "a");
-        assert_eq!(first, "a is the good side: /srv/db on b becomes a copy of it, and what lies there on b now is replaced");
-        assert!(words(Accept::Outdated, &module, "a").contains("everything that b wrote after a was last up to date (as it is since 2026"));
+        assert_eq!(
+            first,
+            "a is the good side: /srv/db on b becomes a copy of it, and what lies there on b now is replaced"
+        );
+        assert!(
+            words(Accept::Outdated, &module, "a").contains(
+                "everything that b wrote after a was last up to date (as it is since 2026"
+            )
+        );
         for accept in [Accept::Outdated, Accept::Inconsistent, Accept::Split] {
             let text = words(accept, &module, "a");
-            assert!(text.starts_with("accepted as lost: ") && text.contains("kept aside"), "{text}");
+            assert!(
+                text.starts_with("accepted as lost: ") && text.contains("kept aside"),
+                "{text}"
+            );
         }
     }
 }

@@ -12,7 +12,12 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a failure asks for; none, and a note: something that is not here. `fallback`: what SafeKit does unless it is said.
-fn action(reader: &mut Reader<'_>, has: &mut Attributes, fallback: &str, about: &str) -> &'static str {
+fn action(
+    reader: &mut Reader<'_>,
+    has: &mut Attributes,
+    fallback: &str,
+    about: &str,
+) -> &'static str {
     match has.take("action").as_deref().unwrap_or(fallback) {
         "restart" => "restart",
         "stopstart" => "failover",
@@ -20,7 +25,9 @@ fn action(reader: &mut Reader<'_>, has: &mut Attributes, fallback: &str, about: 
         "wait" => "wait",
         "noaction" => "log",
         other => {
-            let text = format!("action=\"{other}\" calls a script of its own: here a failure is only logged. Set `on_failure`");
+            let text = format!(
+                "action=\"{other}\" calls a script of its own: here a failure is only logged. Set `on_failure`"
+            );
             reader.notes.todo(has.line, about, text);
             "log"
         }
@@ -32,7 +39,9 @@ fn looks(reader: &mut Reader<'_>, when: Option<String>, line: u32, about: &str) 
     match when.as_deref() {
         None | Some("prim" | "both" | "pre") => true,
         Some(other) => {
-            let text = format!("it belonged to `{other}`: here only the node that serves is looked at, and nothing was made of it");
+            let text = format!(
+                "it belonged to `{other}`: here only the node that serves is looked at, and nothing was made of it"
+            );
             reader.notes.todo(line, about, text);
             false
         }
@@ -52,7 +61,12 @@ pub(super) fn processes<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: 
     }
 }
 
-fn process<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft, poll: Option<Duration>) {
+fn process<'a>(
+    reader: &mut Reader<'a>,
+    node: Node<'a, 'a>,
+    draft: &mut Draft,
+    poll: Option<Duration>,
+) {
     let about = "<proc>";
     let mut has = reader.open(node);
     let (line, name) = (has.line, has.take("name").unwrap_or_default());
@@ -60,24 +74,40 @@ fn process<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft, p
     let on_failure = action(reader, &mut has, "stopstart", about);
     let least = reader.number::<i32>(&mut has, "atleast").unwrap_or(1);
     let after = reader.number::<u32>(&mut has, "start_after").unwrap_or(0);
-    let chosen: Vec<String> = ["nameregex", "argregex"].iter().filter_map(|name| has.take(name)).collect();
+    let chosen: Vec<String> = ["nameregex", "argregex"]
+        .iter()
+        .filter_map(|name| has.take(name))
+        .collect();
     let most = reader.number::<i32>(&mut has, "atmax").unwrap_or(-1);
-    reader.replaced(&mut has, &["restart_services"], "a restart here is one of the whole application");
+    reader.replaced(
+        &mut has,
+        &["restart_services"],
+        "a restart here is one of the whole application",
+    );
     reader.close(has);
     if !looks(reader, class, line, about) {
         return;
     }
     if most >= 0 {
-        reader.notes.todo(line, about, format!("{name}: that there are not more than {most} is not looked at here"));
+        reader.notes.todo(
+            line,
+            about,
+            format!("{name}: that there are not more than {most} is not looked at here"),
+        );
     }
     if least < 1 {
         return;
     }
     if !chosen.is_empty() {
-        let text = format!("{name}: processes are not chosen by `{}` here: add a check of kind `script` that does", chosen.join("` and `"));
+        let text = format!(
+            "{name}: processes are not chosen by `{}` here: add a check of kind `script` that does",
+            chosen.join("` and `")
+        );
         return reader.notes.todo(line, about, text);
     }
-    let grace = poll.unwrap_or(Duration::from_secs(30)).saturating_mul(after.saturating_sub(1));
+    let grace = poll
+        .unwrap_or(Duration::from_secs(30))
+        .saturating_mul(after.saturating_sub(1));
     let mut check = Check {
         name: name.clone(),
         interval: poll.map(written),
@@ -86,7 +116,14 @@ fn process<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft, p
         ..Check::default()
     };
     if service {
-        (check.kind, check.unit) = ("unit", Some(if name.contains('.') { name } else { format!("{name}.service") }));
+        (check.kind, check.unit) = (
+            "unit",
+            Some(if name.contains('.') {
+                name
+            } else {
+                format!("{name}.service")
+            }),
+        );
     } else {
         (check.kind, check.process) = ("process", Some(name));
         check.count = u32::try_from(least).ok().filter(|count| *count > 1);
@@ -116,11 +153,23 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut 
 
 /// `<tcp>` and `<ping>`.
 fn reached<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
-    let kind = if node.tag_name().name() == "tcp" { "tcp" } else { "ping" };
+    let kind = if node.tag_name().name() == "tcp" {
+        "tcp"
+    } else {
+        "ping"
+    };
     let about = format!("<{kind}>");
     let mut has = reader.open(node);
-    let (line, name, when) = (has.line, has.take("ident").unwrap_or_default(), has.take("when"));
-    let fallback = if kind == "ping" || when.as_deref() == Some("pre") { "wait" } else { "restart" };
+    let (line, name, when) = (
+        has.line,
+        has.take("ident").unwrap_or_default(),
+        has.take("when"),
+    );
+    let fallback = if kind == "ping" || when.as_deref() == Some("pre") {
+        "wait"
+    } else {
+        "restart"
+    };
     let on_failure = action(reader, &mut has, fallback, &about);
     reader.close(has);
     if !looks(reader, when, line, &about) {
@@ -133,10 +182,21 @@ fn reached<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
         }
         let mut has = reader.open(to);
         let given = has.take("addr").unwrap_or_default();
-        let port = if kind == "tcp" { reader.number::<u16>(&mut has, "port") } else { Some(0) };
-        let (interval, timeout) = (reader.time(&mut has, "interval", "s"), reader.time(&mut has, "timeout", "s"));
+        let port = if kind == "tcp" {
+            reader.number::<u16>(&mut has, "port")
+        } else {
+            Some(0)
+        };
+        let (interval, timeout) = (
+            reader.time(&mut has, "interval", "s"),
+            reader.time(&mut has, "timeout", "s"),
+        );
         reader.close(has);
-        let host = if given == "localhost" { Some(IpAddr::V4(Ipv4Addr::LOCALHOST)) } else { ip(&given) };
+        let host = if given == "localhost" {
+            Some(IpAddr::V4(Ipv4Addr::LOCALHOST))
+        } else {
+            ip(&given)
+        };
         let address = match (host, port) {
             (Some(host), Some(0)) if kind == "ping" => host.to_string(),
             (Some(host), Some(port)) if port > 0 => SocketAddr::new(host, port).to_string(),
@@ -148,7 +208,13 @@ fn reached<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
                 continue;
             }
         };
-        let mut check = Check { name: name.clone(), kind, address: Some(address), on_failure, ..Check::default() };
+        let mut check = Check {
+            name: name.clone(),
+            kind,
+            address: Some(address),
+            on_failure,
+            ..Check::default()
+        };
         if interval.is_some() || timeout.is_some() {
             let interval = interval.unwrap_or(INTERVAL);
             check.interval = Some(written(interval));
@@ -163,7 +229,10 @@ fn reached<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
 fn custom<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
     let mut has = reader.open(node);
     let (line, program) = (has.line, has.take("exec").unwrap_or_default());
-    let arguments = has.take("arg").map(|arguments| format!(" (it got `{arguments}`)")).unwrap_or_default();
+    let arguments = has
+        .take("arg")
+        .map(|arguments| format!(" (it got `{arguments}`)"))
+        .unwrap_or_default();
     has.built_in(&["ident", "when"]);
     let on_failure = action(reader, &mut has, "noaction", "<custom>");
     reader.close(has);
@@ -183,14 +252,23 @@ fn local<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &Draft) {
     reader.close(has);
     for to in elements(node) {
         let mut has = reader.open(to);
-        let address = has.take("addr").or_else(|| has.take("local_addr")).unwrap_or_default();
+        let address = has
+            .take("addr")
+            .or_else(|| has.take("local_addr"))
+            .unwrap_or_default();
         has.built_in(&["interval"]);
         reader.close(has);
         // The module's own are watched in any case.
-        if draft.virtual_ip.iter().any(|ip| ip.address.split('/').next() == Some(&*address)) {
+        if draft
+            .virtual_ip
+            .iter()
+            .any(|ip| ip.address.split('/').next() == Some(&*address))
+        {
             continue;
         }
-        let text = format!("add [[check]] with kind = \"interface\", interface = the one that has {address}, on_failure = \"wait\"");
+        let text = format!(
+            "add [[check]] with kind = \"interface\", interface = the one that has {address}, on_failure = \"wait\""
+        );
         reader.notes.todo(line, format!("<{name}>"), text);
     }
 }
@@ -201,7 +279,10 @@ fn other_module<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
     let (line, name) = (has.line, has.take("name").unwrap_or_default());
     has.built_in(&["ident"]);
     reader.close(has);
-    let far: Vec<&str> = elements(node).filter_map(|to| to.attribute("addr")).filter(|address| *address != "127.0.0.1").collect();
+    let far: Vec<&str> = elements(node)
+        .filter_map(|to| to.attribute("addr"))
+        .filter(|address| *address != "127.0.0.1")
+        .collect();
     let text = match far.first() {
         None => format!(
             "when {name} has been imported as well: add depends_on = [\"{name}\"], and [[check]] with kind = \"module\", module = \"{name}\", on_failure = \"wait\""

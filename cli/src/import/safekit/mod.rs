@@ -24,7 +24,13 @@ const SCRIPT: Duration = Duration::from_secs(300);
 ///
 /// # Errors
 /// It is no such file, or the cluster has no nodes for such a module.
-pub fn module(file: &str, text: &str, scripts: Option<Vec<Rendered>>, mut notes: Vec<Note>, site: &Site) -> Result<Import, Failure> {
+pub fn module(
+    file: &str,
+    text: &str,
+    scripts: Option<Vec<Rendered>>,
+    mut notes: Vec<Note>,
+    site: &Site,
+) -> Result<Import, Failure> {
     let document = parse(file, text, "safe")?;
     let mut reader = Reader::new(file, &document);
     let mut services = Vec::new();
@@ -36,16 +42,21 @@ pub fn module(file: &str, text: &str, scripts: Option<Vec<Rendered>>, mut notes:
         }
     }
     let &[service] = services.as_slice() else {
-        return Err(refused(format!("{file} has {} <service>, not one", services.len()), "name the userconfig.xml of one module"));
+        return Err(refused(
+            format!("{file} has {} <service>, not one", services.len()),
+            "name the userconfig.xml of one module",
+        ));
     };
     let mut draft = self::service(&mut reader, service, site)?;
     for directory in &site.directories {
-        draft.replicate(Replicate { directory: directory.clone(), ..Default::default() });
+        draft.replicate(Replicate {
+            directory: directory.clone(),
+            ..Default::default()
+        });
     }
     let line = reader.line(service);
     if draft.kind == ModuleKind::Mirror && draft.replicate.is_empty() {
-        let why =
-            "it replicates nothing, and a mirror here has a directory at least: import it again with `--directory DIR`. An empty one does";
+        let why = "it replicates nothing, and a mirror here has a directory at least: import it again with `--directory DIR`. An empty one does";
         reader.notes.todo(line, "<service>", why);
     }
     draft.soften();
@@ -64,7 +75,12 @@ fn service<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, site: &Site) -> Resu
         "mirror" => ModuleKind::Mirror,
         "farm" => ModuleKind::Farm,
         "light" => ModuleKind::Service,
-        _ => return Err(refused(format!("<service mode=\"{mode}\"> is no kind of module"), "SafeKit knows mirror, farm and light")),
+        _ => {
+            return Err(refused(
+                format!("<service mode=\"{mode}\"> is no kind of module"),
+                "SafeKit knows mirror, farm and light",
+            ));
+        }
     };
     let mut draft = Draft::new(kind, site.nodes(kind)?);
     if site.nodes.is_empty() {
@@ -74,10 +90,21 @@ fn service<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, site: &Site) -> Resu
     if has.is("boot", "off") {
         draft.boot = "off";
     }
-    reader.replaced(&mut has, &["boot_delay"], "there is no delay; `depends_on` lets a module wait for another one");
-    reader.replaced(&mut has, &["automatic_reboot"], "understudy never restarts the machine");
+    reader.replaced(
+        &mut has,
+        &["boot_delay"],
+        "there is no delay; `depends_on` lets a module wait for another one",
+    );
+    reader.replaced(
+        &mut has,
+        &["automatic_reboot"],
+        "understudy never restarts the machine",
+    );
     primary(reader, &mut has, &mut draft);
-    let (max_restarts, restart_window) = (reader.number(&mut has, "maxloop"), reader.time(&mut has, "loop_interval", "h").map(written));
+    let (max_restarts, restart_window) = (
+        reader.number(&mut has, "maxloop"),
+        reader.time(&mut has, "loop_interval", "h").map(written),
+    );
     reader.close(has);
     for child in elements(node) {
         match child.tag_name().name() {
@@ -89,8 +116,7 @@ fn service<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, site: &Site) -> Resu
             "errd" => checks::processes(reader, child, &mut draft),
             "check" => checks::read(reader, child, &mut draft),
             "failover" => {
-                let text =
-                    "its rules are not taken over: what a failing check asks for is in its `on_failure`. Write there what the rules said";
+                let text = "its rules are not taken over: what a failing check asks for is in its `on_failure`. Write there what the rules said";
                 reader.notes.todo(reader.line(child), "<failover>", text);
             }
             "vhost" => {
@@ -110,18 +136,26 @@ fn service<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, site: &Site) -> Resu
 fn primary(reader: &mut Reader<'_>, has: &mut Attributes, draft: &mut Draft) {
     let (line, about) = (has.line, "<service>");
     if has.is("failover", "off") {
-        reader.notes.todo(line, about, "failover=\"off\" is an order here: `understudy failover off MODULE` once it runs");
+        reader.notes.todo(
+            line,
+            about,
+            "failover=\"off\" is an order here: `understudy failover off MODULE` once it runs",
+        );
     }
     match has.take("defaultprim").as_deref() {
         None | Some("alone") => {}
-        Some("lastprim") => {
-            reader.notes.say(line, about, "defaultprim=\"lastprim\": who leads goes on leading; `understudy swap` changes it")
-        }
+        Some("lastprim") => reader.notes.say(
+            line,
+            about,
+            "defaultprim=\"lastprim\": who leads goes on leading; `understudy swap` changes it",
+        ),
         Some(node) if draft.nodes.iter().any(|name| name == node) => {
             (draft.preferred_node, draft.failback) = (Some(node.to_owned()), Some(true));
         }
         Some(node) => {
-            let text = format!("defaultprim=\"{node}\" is no node of this module: set preferred_node, and failback = true");
+            let text = format!(
+                "defaultprim=\"{node}\" is no node of this module: set preferred_node, and failback = true"
+            );
             reader.notes.todo(line, about, text);
         }
     }
@@ -131,7 +165,18 @@ fn primary(reader: &mut Reader<'_>, has: &mut Attributes, draft: &mut Draft) {
 fn networks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, network: &str) {
     let mut has = reader.open(node);
     let times = "how soon a server is missed is said once, for the whole cluster: `profile` in cluster.toml";
-    reader.replaced(&mut has, &["port", "pulse", "timeout", "permanent_arp", "mlost_count", "slost_count"], times);
+    reader.replaced(
+        &mut has,
+        &[
+            "port",
+            "pulse",
+            "timeout",
+            "permanent_arp",
+            "mlost_count",
+            "slost_count",
+        ],
+        times,
+    );
     reader.close(has);
     for child in elements(node) {
         if child.tag_name().name() != network {
@@ -156,8 +201,14 @@ fn networks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, network: &str) {
 /// `<user>`: without it no script is called.
 fn user<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
     let mut has = reader.open(node);
-    let stop = reader.time(&mut has, "nicestoptimeout", "s").unwrap_or(SCRIPT);
-    reader.replaced(&mut has, &["forcestoptimeout"], "what outlives a forced stop is killed soon");
+    let stop = reader
+        .time(&mut has, "nicestoptimeout", "s")
+        .unwrap_or(SCRIPT);
+    reader.replaced(
+        &mut has,
+        &["forcestoptimeout"],
+        "what outlives a forced stop is killed soon",
+    );
     has.built_in(&["logging", "userlogsize"]);
     reader.close(has);
     draft.application = Some(Application {
@@ -173,8 +224,12 @@ fn user<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
             continue;
         }
         let mut has = reader.open(child);
-        let (name, value) = (has.take("name").unwrap_or_default(), has.take("value").unwrap_or_default());
-        let plain = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_') && !name.starts_with(|c: char| c.is_ascii_digit());
+        let (name, value) = (
+            has.take("name").unwrap_or_default(),
+            has.take("value").unwrap_or_default(),
+        );
+        let plain = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+            && !name.starts_with(|c: char| c.is_ascii_digit());
         if name.is_empty() || !plain || name.starts_with("UNDERSTUDY_") {
             reader.notes.todo(
                 has.line,
@@ -202,16 +257,23 @@ pub fn cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>), Failu
         for lan in elements(lans).filter(|lan| lan.tag_name().name() == "lan") {
             for node in elements(lan).filter(|node| node.tag_name().name() == "node") {
                 let mut has = reader.open(node);
-                let (name, address) = (has.take("name").unwrap_or_default(), has.take("addr").unwrap_or_default());
+                let (name, address) = (
+                    has.take("name").unwrap_or_default(),
+                    has.take("addr").unwrap_or_default(),
+                );
                 if has.take("laddr").is_some() {
-                    let text = format!("{name} has another address for others: see `bind` and `advertise` in docs/configuration.md");
+                    let text = format!(
+                        "{name} has another address for others: see `bind` and `advertise` in docs/configuration.md"
+                    );
                     reader.notes.todo(has.line, "<node>", text);
                 }
                 reader.close(has);
                 let address = match ip(&address) {
                     Some(address) => address.to_string(),
                     None => {
-                        let text = format!("names are not looked up: write the IP address of `{address}` into cluster.toml");
+                        let text = format!(
+                            "names are not looked up: write the IP address of `{address}` into cluster.toml"
+                        );
                         reader.notes.todo(reader.line(node), "<node>", text);
                         continue;
                     }
@@ -223,13 +285,19 @@ pub fn cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>), Failu
             }
         }
     }
-    let named: Vec<String> = nodes.iter().map(|(name, addresses)| format!(" --node {name}={}", addresses.join(","))).collect();
+    let named: Vec<String> = nodes
+        .iter()
+        .map(|(name, addresses)| format!(" --node {name}={}", addresses.join(",")))
+        .collect();
     let text = format!(
         "the same cluster here: `understudy init --name NAME{}` on one node, `understudy invite` and `join` for the others",
         named.concat()
     );
     reader.notes.say(0, "<cluster>", text);
-    Ok((nodes.into_iter().map(|(name, _)| name).collect(), reader.notes.all))
+    Ok((
+        nodes.into_iter().map(|(name, _)| name).collect(),
+        reader.notes.all,
+    ))
 }
 
 // `<rfs>`: what is replicated.
@@ -237,19 +305,52 @@ pub fn cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>), Failu
 fn read<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
     let mut has = reader.open(node);
     let line = has.line;
-    draft.ack = Some(if has.is("async", "none") { "disk" } else { "memory" });
-    draft.resync_max_rate = reader.number::<u32>(&mut has, "reiallowedbw").filter(|rate| *rate > 0).map(|rate| format!("{rate}kB/s"));
+    draft.ack = Some(if has.is("async", "none") {
+        "disk"
+    } else {
+        "memory"
+    });
+    draft.resync_max_rate = reader
+        .number::<u32>(&mut has, "reiallowedbw")
+        .filter(|rate| *rate > 0)
+        .map(|rate| format!("{rate}kB/s"));
     if has.is("scripts", "on") {
-        reader.notes.todo(line, "<rfs>", "scripts=\"on\": nothing calls the _rfs_ scripts here");
+        reader.notes.todo(
+            line,
+            "<rfs>",
+            "scripts=\"on\": nothing calls the _rfs_ scripts here",
+        );
     }
     if has.take("syncat").is_some() {
-        reader.notes.say(line, "<rfs>", "syncat: the copy is not brought up to date by a timetable here, but always at once");
+        reader.notes.say(
+            line,
+            "<rfs>",
+            "syncat: the copy is not brought up to date by a timetable here, but always at once",
+        );
     }
     let outdated = "a copy that is not up to date never takes over by itself; `understudy promote MODULE --accept outdated` decides it";
     reader.replaced(&mut has, &["syncdelta"], outdated);
     // ACLs are always replicated; the rest sets how SafeKit's own replication works.
-    has.built_in(&["acl", "mountoversuffix", "packetsize", "reipacketsize", "ruzone_blocksize", "iotimeout", "roflags", "locktimeout"]);
-    has.built_in(&["sendtimeout", "nbrei", "namespacepolicy", "reitimeout", "reicommit", "reidetail", "allocthreshold", "nbremconn"]);
+    has.built_in(&[
+        "acl",
+        "mountoversuffix",
+        "packetsize",
+        "reipacketsize",
+        "ruzone_blocksize",
+        "iotimeout",
+        "roflags",
+        "locktimeout",
+    ]);
+    has.built_in(&[
+        "sendtimeout",
+        "nbrei",
+        "namespacepolicy",
+        "reitimeout",
+        "reicommit",
+        "reidetail",
+        "allocthreshold",
+        "nbremconn",
+    ]);
     has.built_in(&["checktime", "checkintv", "nfsbox_options"]);
     reader.close(has);
     for child in elements(node) {
@@ -276,14 +377,21 @@ fn directory<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft)
         );
         return reader.notes.todo(line, "<replicated>", text);
     }
-    let mut replicate = Replicate { directory: directory.trim_end_matches('/').to_owned(), ..Replicate::default() };
+    let mut replicate = Replicate {
+        directory: directory.trim_end_matches('/').to_owned(),
+        ..Replicate::default()
+    };
     for child in elements(node) {
         let mut has = reader.open(child);
         let line = has.line;
-        let path = has.take("path").map(|path| path.trim_matches('/').to_owned());
+        let path = has
+            .take("path")
+            .map(|path| path.trim_matches('/').to_owned());
         match (child.tag_name().name(), path, has.take("regexpath")) {
             ("tocheck", Some(path), None) => replicate.require.push(path),
-            ("notreplicated", Some(path), None) => replicate.exclude.push(format!("/{}", literal(&path))),
+            ("notreplicated", Some(path), None) => {
+                replicate.exclude.push(format!("/{}", literal(&path)))
+            }
             ("notreplicated", None, Some(expression)) => match pattern(&expression) {
                 Some(pattern) => replicate.exclude.push(pattern),
                 None => {
@@ -306,7 +414,15 @@ fn directory<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft)
 
 /// A path as a pattern that means nothing but it.
 fn literal(path: &str) -> String {
-    path.chars().map(|c| if "?*[]{}\\".contains(c) { format!("[{c}]") } else { c.to_string() }).collect()
+    path.chars()
+        .map(|c| {
+            if "?*[]{}\\".contains(c) {
+                format!("[{c}]")
+            } else {
+                c.to_string()
+            }
+        })
+        .collect()
 }
 
 /// The pattern that leaves out exactly what the expression does; none where that is in doubt: what is left out by mistake is lost
@@ -314,7 +430,11 @@ fn literal(path: &str) -> String {
 fn pattern(expression: &str) -> Option<String> {
     let end = |text: &str| text.strip_suffix('$').and_then(plain);
     // Everything that ends so, in any directory.
-    if let Some(end) = expression.trim_start_matches('^').strip_prefix(".*").and_then(end) {
+    if let Some(end) = expression
+        .trim_start_matches('^')
+        .strip_prefix(".*")
+        .and_then(end)
+    {
         return (!end.contains('/')).then(|| format!("/**/*{end}"));
     }
     let whole = expression.strip_prefix('^')?;
@@ -330,7 +450,9 @@ fn plain(expression: &str) -> Option<String> {
     while let Some(sign) = signs.next() {
         match sign {
             '\\' => text.push(signs.next().filter(char::is_ascii_punctuation)?),
-            '.' | '*' | '+' | '?' | '(' | ')' | '[' | ']' | '{' | '}' | '|' | '^' | '$' => return None,
+            '.' | '*' | '+' | '?' | '(' | ')' | '[' | ']' | '{' | '}' | '|' | '^' | '$' => {
+                return None;
+            }
             _ => text.push(sign),
         }
     }
@@ -345,19 +467,34 @@ const PLACES: [&str; 4] = ["SAFEVAR", "SAFEUSERVAR", "SAFEUSERCONF", "SAFEBIN"];
 
 /// The scripts that nobody calls here, and what does what they did.
 const UNCALLED: [(&str, &str); 13] = [
-    ("prestart", "it ended what ran before the start. What else it did belongs into `start`"),
+    (
+        "prestart",
+        "it ended what ran before the start. What else it did belongs into `start`",
+    ),
     ("poststop", "what it did belongs at the end of `stop`"),
-    ("transition", "who wants to know of changes is told by [notify] in cluster.toml"),
+    (
+        "transition",
+        "who wants to know of changes is told by [notify] in cluster.toml",
+    ),
     ("update", "`understudy reload` takes in what has changed"),
     ("start_second", "the node that follows runs nothing"),
     ("stop_second", "the node that follows runs nothing"),
     ("start_sec", "the node that follows runs nothing"),
     ("stop_sec", "the node that follows runs nothing"),
     ("config", "say once on both nodes what it did"),
-    ("postconfig", "say once on both nodes what it did, such as `systemctl disable` for units that the module starts"),
+    (
+        "postconfig",
+        "say once on both nodes what it did, such as `systemctl disable` for units that the module starts",
+    ),
     ("deconfig", "nothing is to be undone here"),
-    ("state", "a check of kind `script` says how the application is"),
-    ("confcheck", "`alike` in module.toml names a script that says what both nodes must have alike"),
+    (
+        "state",
+        "a check of kind `script` says how the application is",
+    ),
+    (
+        "confcheck",
+        "`alike` in module.toml names a script that says what both nodes must have alike",
+    ),
 ];
 
 /// Everything that goes into the folder beside the module's file. `scripts`: what is in SafeKit's `bin/`.
@@ -369,7 +506,11 @@ fn files(scripts: Option<Vec<Rendered>>, kind: ModuleKind, notes: &mut Vec<Note>
     }
     let mut scripts = scripts.unwrap_or_default();
     let there = |name: &str| scripts.iter().any(|script| script.path == name);
-    let ends = if kind == ModuleKind::Mirror && (there("start_prim") || !there("start_both")) { "prim" } else { "both" };
+    let ends = if kind == ModuleKind::Mirror && (there("start_prim") || !there("start_both")) {
+        "prim"
+    } else {
+        "both"
+    };
     for start in ["start", "stop"].map(|word| format!("{word}_{ends}")) {
         if !there(&start) && !scripts.is_empty() {
             told.todo(
@@ -383,7 +524,11 @@ fn files(scripts: Option<Vec<Rendered>>, kind: ModuleKind, notes: &mut Vec<Note>
         told.say(0, *name, format!("nobody calls it here: {instead}"));
     }
     if ends == "prim" && there("start_both") {
-        told.todo(0, "start_both", "it ran on both nodes: make a module of kind `farm` for what has to");
+        told.todo(
+            0,
+            "start_both",
+            "it ran on both nodes: make a module of kind `farm` for what has to",
+        );
     }
     notes.append(&mut told.all);
     for script in &mut scripts {
@@ -408,7 +553,12 @@ fn files(scripts: Option<Vec<Rendered>>, kind: ModuleKind, notes: &mut Vec<Note>
 fn calls(script: &Rendered, notes: &mut Vec<Note>) {
     let text = String::from_utf8_lossy(&script.bytes);
     let mut found: BTreeMap<String, Vec<u32>> = BTreeMap::new();
-    for (line, number) in text.lines().map(str::trim_start).zip(1..).filter(|(line, _)| !line.starts_with('#')) {
+    for (line, number) in text
+        .lines()
+        .map(str::trim_start)
+        .zip(1..)
+        .filter(|(line, _)| !line.starts_with('#'))
+    {
         if let Some(word) = command(line).or_else(|| place(line)) {
             found.entry(word).or_default().push(number);
         }
@@ -417,7 +567,11 @@ fn calls(script: &Rendered, notes: &mut Vec<Note>) {
     for (word, lines) in found {
         let (todo, instead) = instead(&word);
         let more: Vec<String> = lines[1..].iter().map(u32::to_string).collect();
-        let more = if more.is_empty() { String::new() } else { format!(" (lines {}, too)", more.join(", ")) };
+        let more = if more.is_empty() {
+            String::new()
+        } else {
+            format!(" (lines {}, too)", more.join(", "))
+        };
         told.add(todo, lines[0], word, format!("{instead}{more}"));
     }
     notes.append(&mut told.all);
@@ -428,7 +582,10 @@ fn command(line: &str) -> Option<String> {
     let at = line.to_ascii_lowercase().rfind("safekit")?;
     let rest = line[at + "safekit".len()..].trim_start_matches(['"', '\'', '}']);
     let verb = rest.strip_prefix([' ', '\t'])?.split_whitespace().next()?;
-    Some(format!("safekit {}", verb.trim_matches(['"', '\'', ';', ')', '`'])))
+    Some(format!(
+        "safekit {}",
+        verb.trim_matches(['"', '\'', ';', ')', '`'])
+    ))
 }
 
 fn place(line: &str) -> Option<String> {
@@ -440,16 +597,38 @@ fn place(line: &str) -> Option<String> {
 fn instead(word: &str) -> (bool, &'static str) {
     match word.trim_start_matches("safekit ") {
         "printi" | "printw" | "printe" => (false, "its messages go to the module's log, as before"),
-        "stop" | "stopstart" => (false, "from a start script: the start has failed, and is answered as any failure"),
-        "set" => (true, "a check of kind `script` says by its exit code what this told SafeKit"),
-        "errd" => (false, "it is not needed: nobody looks while a module starts or stops. From elsewhere: `understudy checks off MODULE`"),
-        "restart" | "swap" | "start" => (true, "`understudy restart`, `swap` or `start` with \"$UNDERSTUDY_MODULE\" --no-wait"),
-        "prim" | "second" => (true, "`understudy promote`, and `start`, with the module's name"),
-        "state" | "level" => (true, "`understudy status \"$UNDERSTUDY_MODULE\" --json`; scripts get UNDERSTUDY_STATE"),
-        "incloop" | "checkloop" | "resetloop" => {
-            (true, "failures are counted here by themselves: `max_restarts`; `understudy reset` forgets them")
-        }
-        word if word.starts_with('$') => (true, "it names a directory or tools of SafeKit's, which will be gone with it"),
+        "stop" | "stopstart" => (
+            false,
+            "from a start script: the start has failed, and is answered as any failure",
+        ),
+        "set" => (
+            true,
+            "a check of kind `script` says by its exit code what this told SafeKit",
+        ),
+        "errd" => (
+            false,
+            "it is not needed: nobody looks while a module starts or stops. From elsewhere: `understudy checks off MODULE`",
+        ),
+        "restart" | "swap" | "start" => (
+            true,
+            "`understudy restart`, `swap` or `start` with \"$UNDERSTUDY_MODULE\" --no-wait",
+        ),
+        "prim" | "second" => (
+            true,
+            "`understudy promote`, and `start`, with the module's name",
+        ),
+        "state" | "level" => (
+            true,
+            "`understudy status \"$UNDERSTUDY_MODULE\" --json`; scripts get UNDERSTUDY_STATE",
+        ),
+        "incloop" | "checkloop" | "resetloop" => (
+            true,
+            "failures are counted here by themselves: `max_restarts`; `understudy reset` forgets them",
+        ),
+        word if word.starts_with('$') => (
+            true,
+            "it names a directory or tools of SafeKit's, which will be gone with it",
+        ),
         _ => (true, "nothing is known here that takes its place"),
     }
 }
@@ -466,9 +645,22 @@ mod tests {
         assert_eq!(of(r"^.*\.bak$").as_deref(), Some("/**/*.bak"));
         assert_eq!(of(r"^cache/.*").as_deref(), Some("/cache/**"));
         assert_eq!(of(r"^a\[1\]$").as_deref(), Some("/a[[]1[]]"));
-        for doubtful in
-            ["", ".*", "$", "tmp", r"!.*\.mdf$", r".*\.tmp", ".*tmp.$", "^log[0-9]$", r".*\d$", "^a|b$", ".*/x$", "^/.*", "\\", "^x\\$"]
-        {
+        for doubtful in [
+            "",
+            ".*",
+            "$",
+            "tmp",
+            r"!.*\.mdf$",
+            r".*\.tmp",
+            ".*tmp.$",
+            "^log[0-9]$",
+            r".*\d$",
+            "^a|b$",
+            ".*/x$",
+            "^/.*",
+            "\\",
+            "^x\\$",
+        ] {
             assert_eq!(of(doubtful), None, "{doubtful}");
         }
     }

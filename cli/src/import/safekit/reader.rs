@@ -18,14 +18,28 @@ const VALUE: usize = 4096;
 pub(super) fn parse<'a>(file: &str, text: &'a str, root: &str) -> Result<Document<'a>, Failure> {
     // `<!DOCTYPE safe>` stands in every file. Entities are another matter: SafeKit has macros for that.
     if text.contains("<!ENTITY") {
-        return Err(refused(format!("{file} defines entities"), "write out what they stand for, and remove their definitions"));
+        return Err(refused(
+            format!("{file} defines entities"),
+            "write out what they stand for, and remove their definitions",
+        ));
     }
-    let options = ParsingOptions { allow_dtd: true, nodes_limit: ELEMENTS, ..ParsingOptions::default() };
-    let document = Document::parse_with_options(text, options)
-        .map_err(|error| refused(format!("{file}:{}: it is no sound XML: {error}", error.pos().row), "correct it there"))?;
+    let options = ParsingOptions {
+        allow_dtd: true,
+        nodes_limit: ELEMENTS,
+        ..ParsingOptions::default()
+    };
+    let document = Document::parse_with_options(text, options).map_err(|error| {
+        refused(
+            format!("{file}:{}: it is no sound XML: {error}", error.pos().row),
+            "correct it there",
+        )
+    })?;
     let found = document.root_element().tag_name().name().to_owned();
     if found != root {
-        return Err(refused(format!("{file} begins with <{found}>, not with <{root}>"), "name SafeKit's own file"));
+        return Err(refused(
+            format!("{file} begins with <{found}>, not with <{root}>"),
+            "name SafeKit's own file",
+        ));
     }
     Ok(document)
 }
@@ -51,7 +65,10 @@ pub(super) struct Attributes {
 impl Attributes {
     /// As it is, without blanks around it; what is empty says nothing.
     pub(super) fn take(&mut self, name: &str) -> Option<String> {
-        self.left.remove(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
+        self.left
+            .remove(name)
+            .map(|value| value.trim().to_owned())
+            .filter(|value| !value.is_empty())
     }
 
     pub(super) fn is(&mut self, name: &str, word: &str) -> bool {
@@ -66,7 +83,11 @@ impl Attributes {
 
 impl<'a> Reader<'a> {
     pub(super) fn new(file: &str, document: &'a Document<'a>) -> Reader<'a> {
-        Reader { document, macros: BTreeMap::new(), notes: Notes::new(file) }
+        Reader {
+            document,
+            macros: BTreeMap::new(),
+            notes: Notes::new(file),
+        }
     }
 
     pub(super) fn line(&self, node: Node<'a, 'a>) -> u32 {
@@ -75,7 +96,10 @@ impl<'a> Reader<'a> {
 
     /// `<macro>`: holds for everything behind it.
     pub(super) fn define(&mut self, node: Node<'a, 'a>) {
-        let (name, value) = (node.attribute("name").unwrap_or_default(), node.attribute("value").unwrap_or_default());
+        let (name, value) = (
+            node.attribute("name").unwrap_or_default(),
+            node.attribute("value").unwrap_or_default(),
+        );
         let value = self.expanded(self.line(node), "<macro>", value);
         self.macros.insert(name, value);
     }
@@ -86,14 +110,20 @@ impl<'a> Reader<'a> {
         while let Some((before, after)) = rest.split_once('%') {
             whole += before;
             rest = after;
-            let named = after.split_once('%').filter(|(name, _)| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_'));
+            let named = after
+                .split_once('%')
+                .filter(|(name, _)| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_'));
             let Some((name, behind)) = named.filter(|(name, _)| !name.is_empty()) else {
                 whole.push('%');
                 continue;
             };
             match self.macros.get(name) {
                 Some(text) => whole += text,
-                None => self.notes.todo(line, about, format!("%{name}% is no macro of this file: write out what it stands for")),
+                None => self.notes.todo(
+                    line,
+                    about,
+                    format!("%{name}% is no macro of this file: write out what it stands for"),
+                ),
             }
             rest = behind;
             if whole.len() > VALUE {
@@ -102,7 +132,11 @@ impl<'a> Reader<'a> {
         }
         whole += rest;
         if whole.len() > VALUE {
-            self.notes.todo(line, about, format!("a value of more than {VALUE} bytes was left out"));
+            self.notes.todo(
+                line,
+                about,
+                format!("a value of more than {VALUE} bytes was left out"),
+            );
             whole.clear();
         }
         whole
@@ -110,7 +144,15 @@ impl<'a> Reader<'a> {
 
     pub(super) fn open(&mut self, node: Node<'a, 'a>) -> Attributes {
         let (line, about) = (self.line(node), format!("<{}>", node.tag_name().name()));
-        let left = node.attributes().map(|one| (one.name().to_owned(), self.expanded(line, &about, one.value()))).collect();
+        let left = node
+            .attributes()
+            .map(|one| {
+                (
+                    one.name().to_owned(),
+                    self.expanded(line, &about, one.value()),
+                )
+            })
+            .collect();
         Attributes { line, about, left }
     }
 
@@ -119,15 +161,27 @@ impl<'a> Reader<'a> {
         let Attributes { line, about, left } = attributes;
         if !left.is_empty() {
             let names: Vec<String> = left.into_keys().collect();
-            self.notes.todo(line, about, format!("nothing was made of {}: see what it does, and whether it is missed", names.join(", ")));
+            self.notes.todo(
+                line,
+                about,
+                format!(
+                    "nothing was made of {}: see what it does, and whether it is missed",
+                    names.join(", ")
+                ),
+            );
         }
     }
 
     /// Those of these that are set, as a note of what takes their place.
     pub(super) fn replaced(&mut self, has: &mut Attributes, names: &[&str], by: &str) {
-        let set: Vec<&str> = names.iter().copied().filter(|name| has.left.remove(*name).is_some()).collect();
+        let set: Vec<&str> = names
+            .iter()
+            .copied()
+            .filter(|name| has.left.remove(*name).is_some())
+            .collect();
         if !set.is_empty() {
-            self.notes.say(has.line, &*has.about, format!("{}: {by}", set.join(", ")));
+            self.notes
+                .say(has.line, &*has.about, format!("{}: {by}", set.join(", ")));
         }
     }
 
@@ -143,22 +197,50 @@ impl<'a> Reader<'a> {
     }
 
     /// A time; `unit` is what a plain number means. None, and a note, if it is no time or none at all.
-    pub(super) fn time(&mut self, has: &mut Attributes, name: &str, unit: &str) -> Option<Duration> {
+    pub(super) fn time(
+        &mut self,
+        has: &mut Attributes,
+        name: &str,
+        unit: &str,
+    ) -> Option<Duration> {
         let value = has.take(name)?;
-        let whole = if value.bytes().all(|byte| byte.is_ascii_digit()) { format!("{value}{unit}") } else { value.clone() };
-        let time = humantime::parse_duration(&whole).ok().filter(|time| !time.is_zero());
+        let whole = if value.bytes().all(|byte| byte.is_ascii_digit()) {
+            format!("{value}{unit}")
+        } else {
+            value.clone()
+        };
+        let time = humantime::parse_duration(&whole)
+            .ok()
+            .filter(|time| !time.is_zero());
         if time.is_none() {
-            self.notes.say(has.line, &*has.about, format!("{name} = \"{value}\" is no time that could be taken over: the default holds"));
+            self.notes.say(
+                has.line,
+                &*has.about,
+                format!(
+                    "{name} = \"{value}\" is no time that could be taken over: the default holds"
+                ),
+            );
         }
         time
     }
 
     /// A whole number in these bounds.
-    pub(super) fn number<T: TryFrom<i64>>(&mut self, has: &mut Attributes, name: &str) -> Option<T> {
+    pub(super) fn number<T: TryFrom<i64>>(
+        &mut self,
+        has: &mut Attributes,
+        name: &str,
+    ) -> Option<T> {
         let value = has.take(name)?;
-        let number = value.parse::<i64>().ok().and_then(|number| T::try_from(number).ok());
+        let number = value
+            .parse::<i64>()
+            .ok()
+            .and_then(|number| T::try_from(number).ok());
         if number.is_none() {
-            self.notes.todo(has.line, &*has.about, format!("{name} = \"{value}\" is no number that could be taken over"));
+            self.notes.todo(
+                has.line,
+                &*has.about,
+                format!("{name} = \"{value}\" is no number that could be taken over"),
+            );
         }
         number
     }

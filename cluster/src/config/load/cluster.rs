@@ -4,7 +4,10 @@ use super::{command, file, host, transpose};
 use crate::NodeId;
 use crate::config::load;
 use crate::config::read::{Section, Value};
-use crate::config::{Cluster, Etcd, Fence, Http, Network, NodeConfig, Notify, Ports, Quorum, Smtp, Tls, limits, words};
+use crate::config::{
+    Cluster, Etcd, Fence, Http, Network, NodeConfig, Notify, Ports, Quorum, Smtp, Tls, limits,
+    words,
+};
 use crate::heartbeat::Profile;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -19,16 +22,27 @@ const FENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn read(root: &Section<'_>, dir: &Path, digest: String) -> Option<Cluster> {
     load::schema(root);
-    let name = root.need("name", "a name").and_then(|value| value.checked(words::NAME, words::is_name));
-    let key_file = root.need("key_file", "the file made by `understudy keygen`, the same on all nodes");
+    let name = root
+        .need("name", "a name")
+        .and_then(|value| value.checked(words::NAME, words::is_name));
+    let key_file = root.need(
+        "key_file",
+        "the file made by `understudy keygen`, the same on all nodes",
+    );
     let key_file = key_file.and_then(|value| file(&value, dir));
     let profile = profile(root);
     let nodes = nodes(root);
     let quorum = root.section("quorum").map(|section| quorum(&section, dir));
-    let ports = root.section("ports").map_or(Some(Ports::default()), |section| ports(&section));
-    let http = root.section("http").map_or(Some(Http::default()), |section| http(&section, dir, ports));
+    let ports = root
+        .section("ports")
+        .map_or(Some(Ports::default()), |section| ports(&section));
+    let http = root
+        .section("http")
+        .map_or(Some(Http::default()), |section| http(&section, dir, ports));
     let fence = root.section("fence").map(|section| fence(&section, dir));
-    let notify = root.section("notify").map_or(Some(Notify::default()), |section| notify(&section, dir));
+    let notify = root
+        .section("notify")
+        .map_or(Some(Notify::default()), |section| notify(&section, dir));
     Some(Cluster {
         name: name?,
         key_file: key_file?,
@@ -45,9 +59,13 @@ pub(super) fn read(root: &Section<'_>, dir: &Path, digest: String) -> Option<Clu
 
 fn profile(root: &Section<'_>) -> Option<Profile> {
     let known = ["lan", "virtual", "wan", "fast"].map(|word| (word, word));
-    let word = root.get("profile").map_or(Some("lan"), |value| value.word(&known));
+    let word = root
+        .get("profile")
+        .map_or(Some("lan"), |value| value.word(&known));
     let mut profile = word.and_then(Profile::named).unwrap_or(Profile::LAN);
-    let Some(times) = root.section("times") else { return word.map(|_| profile) };
+    let Some(times) = root.section("times") else {
+        return word.map(|_| profile);
+    };
     let fields: [(&'static str, &mut Duration); 10] = [
         ("pulse", &mut profile.pulse),
         ("degrade", &mut profile.degrade),
@@ -72,7 +90,10 @@ fn profile(root: &Section<'_>) -> Option<Profile> {
     times.finish();
     // Times that could not be read would be judged by the profile's, which nobody wrote.
     if sound && let Some(fault) = profile.fault() {
-        times.wrong(format!("times that do not go together ({fault})"), "times in proportion, as every profile has them");
+        times.wrong(
+            format!("times that do not go together ({fault})"),
+            "times in proportion, as every profile has them",
+        );
     }
     word.map(|_| profile)
 }
@@ -80,10 +101,16 @@ fn profile(root: &Section<'_>) -> Option<Profile> {
 fn nodes(root: &Section<'_>) -> Option<Vec<NodeConfig>> {
     let sections = root.sections("node");
     if sections.is_empty() {
-        root.missing("node", "[[node]] with name and addresses, once for each node");
+        root.missing(
+            "node",
+            "[[node]] with name and addresses, once for each node",
+        );
     }
     if sections.len() > limits::NODES {
-        root.wrong(format!("{} nodes", sections.len()), format!("at most {}", limits::NODES));
+        root.wrong(
+            format!("{} nodes", sections.len()),
+            format!("at most {}", limits::NODES),
+        );
         return None;
     }
     let mut nodes: Vec<NodeConfig> = Vec::new();
@@ -93,17 +120,30 @@ fn nodes(root: &Section<'_>) -> Option<Vec<NodeConfig>> {
         let name = section.need("name", "the node's name").and_then(|value| {
             let name = value.checked(words::NAME, words::is_name)?;
             let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
-            load::first(&name, &names, || value.unlike("a name that no other node has")).then_some(name)
+            load::first(&name, &names, || {
+                value.unlike("a name that no other node has")
+            })
+            .then_some(name)
         });
-        let addresses = section.need("addresses", "the node's IP addresses in the order of networks");
+        let addresses = section.need(
+            "addresses",
+            "the node's IP addresses in the order of networks",
+        );
         let networks = addresses.and_then(|value| {
             let networks = networks(&value, &mut taken)?;
             alike(&value, &networks, nodes.first()).then_some(networks)
         });
-        let serial = section.get("serial").map_or(Some(0), |value| value.number(0, u32::MAX));
+        let serial = section
+            .get("serial")
+            .map_or(Some(0), |value| value.number(0, u32::MAX));
         section.finish();
         match (name, networks, serial) {
-            (Some(name), Some(networks), Some(serial)) => nodes.push(NodeConfig { id: NodeId(place as u16), name, networks, serial }),
+            (Some(name), Some(networks), Some(serial)) => nodes.push(NodeConfig {
+                id: NodeId(place as u16),
+                name,
+                networks,
+                serial,
+            }),
             _ => whole = false,
         }
     }
@@ -118,16 +158,26 @@ fn networks(value: &Value<'_>, taken: &mut Vec<IpAddr>) -> Option<Vec<Network>> 
         let network = if item.is_table() {
             item.section().and_then(|section| network(&section))
         } else {
-            host(item).map(|address| Network { bind: address, advertise: address, heartbeat: true, replication: true })
+            host(item).map(|address| Network {
+                bind: address,
+                advertise: address,
+                heartbeat: true,
+                replication: true,
+            })
         };
         let Some(network) = network else { continue };
-        if load::first(&network.advertise, taken, || item.unlike("an address that appears once: every node and network has its own")) {
+        if load::first(&network.advertise, taken, || {
+            item.unlike("an address that appears once: every node and network has its own")
+        }) {
             taken.push(network.advertise);
             networks.push(network);
         }
     }
     if !(1..=limits::NETWORKS).contains(&list.len()) {
-        value.wrong(format!("{} addresses", list.len()), format!("1 to {}", limits::NETWORKS));
+        value.wrong(
+            format!("{} addresses", list.len()),
+            format!("1 to {}", limits::NETWORKS),
+        );
         return None;
     }
     (networks.len() == list.len()).then_some(networks)
@@ -155,18 +205,32 @@ fn network(section: &Section<'_>) -> Option<Network> {
     }
     section.finish();
     let bind = bind.or(advertise)??;
-    Some(Network { bind, advertise: advertise.unwrap_or(Some(bind))?, heartbeat, replication })
+    Some(Network {
+        bind,
+        advertise: advertise.unwrap_or(Some(bind))?,
+        heartbeat,
+        replication,
+    })
 }
 
 /// A network has two ends that are alike: what the first node says of its networks holds for all.
 fn alike(value: &Value<'_>, networks: &[Network], first: Option<&NodeConfig>) -> bool {
-    if !networks.iter().any(|network| network.heartbeat) || !networks.iter().any(|network| network.replication) {
-        value.wrong("networks that lack a role", "at least one with the role heartbeat and one with replication");
+    if !networks.iter().any(|network| network.heartbeat)
+        || !networks.iter().any(|network| network.replication)
+    {
+        value.wrong(
+            "networks that lack a role",
+            "at least one with the role heartbeat and one with replication",
+        );
         return false;
     }
     let Some(first) = first else { return true };
     if first.networks.len() != networks.len() {
-        let expected = format!("{} as node {} has: one for each network, in the same order", first.networks.len(), first.name);
+        let expected = format!(
+            "{} as node {} has: one for each network, in the same order",
+            first.networks.len(),
+            first.name
+        );
         value.wrong(format!("{} addresses", networks.len()), expected);
         return false;
     }
@@ -182,7 +246,10 @@ fn alike(value: &Value<'_>, networks: &[Network], first: Option<&NodeConfig>) ->
             return false;
         }
         if (ours.heartbeat, ours.replication) != (theirs.heartbeat, theirs.replication) {
-            value.wrong(format!("other roles of network {}", place + 1), format!("those that node {} gives it", first.name));
+            value.wrong(
+                format!("other roles of network {}", place + 1),
+                format!("those that node {} gives it", first.name),
+            );
             return false;
         }
     }
@@ -204,18 +271,32 @@ fn quorum(section: &Section<'_>, dir: &Path) -> Option<Quorum> {
         ("etcd", QuorumKindName::Etcd),
         ("none", QuorumKindName::Nobody),
     ];
-    let kind = section.need("kind", "witness, etcd, tiebreaker or none").and_then(|value| value.word(&known));
+    let kind = section
+        .need("kind", "witness, etcd, tiebreaker or none")
+        .and_then(|value| value.word(&known));
     let quorum = match kind {
         None => {
             // What belongs here depends on the kind: the rest cannot be judged.
-            for key in ["address", "key_file", "endpoints", "ca", "certificate", "key", "user", "password_file"] {
+            for key in [
+                "address",
+                "key_file",
+                "endpoints",
+                "ca",
+                "certificate",
+                "key",
+                "user",
+                "password_file",
+            ] {
                 section.get(key);
             }
             None
         }
         Some(QuorumKindName::Etcd) => {
             section.refuse(&["address"], "endpoints: the addresses of all members");
-            section.refuse(&["key_file"], "ca, certificate and key, or user and password_file");
+            section.refuse(
+                &["key_file"],
+                "ca, certificate and key, or user and password_file",
+            );
             etcd(section, dir).map(Quorum::Etcd)
         }
         Some(QuorumKindName::Nobody) => {
@@ -223,15 +304,27 @@ fn quorum(section: &Section<'_>, dir: &Path) -> Option<Quorum> {
             Some(Quorum::Nobody)
         }
         Some(QuorumKindName::Tiebreaker) => {
-            let address = section.need("address", "the address that is pinged, usually the router's").and_then(|value| host(&value));
+            let address = section
+                .need(
+                    "address",
+                    "the address that is pinged, usually the router's",
+                )
+                .and_then(|value| host(&value));
             section.refuse(&["key_file"], "none: a tiebreaker is only pinged");
             address.map(|address| Quorum::Tiebreaker { address })
         }
         Some(QuorumKindName::Witness) => {
-            let address = section.need("address", "where `understudy witness` listens").and_then(|value| listener(&value, WITNESS_PORT));
-            let key_file = section.need("key_file", "a key file of its own: it authorises voting and nothing else");
+            let address = section
+                .need("address", "where `understudy witness` listens")
+                .and_then(|value| listener(&value, WITNESS_PORT));
+            let key_file = section.need(
+                "key_file",
+                "a key file of its own: it authorises voting and nothing else",
+            );
             let key_file = key_file.and_then(|value| file(&value, dir));
-            address.zip(key_file).map(|(address, key_file)| Quorum::Witness { address, key_file })
+            address
+                .zip(key_file)
+                .map(|(address, key_file)| Quorum::Witness { address, key_file })
         }
     };
     section.finish();
@@ -244,30 +337,61 @@ fn etcd(section: &Section<'_>, dir: &Path) -> Option<Etcd> {
     let endpoints = endpoints.and_then(|value| {
         let list = value.list()?;
         if !(1..=limits::ETCD).contains(&list.len()) {
-            value.wrong(format!("{} members", list.len()), format!("1 to {}", limits::ETCD));
+            value.wrong(
+                format!("{} members", list.len()),
+                format!("1 to {}", limits::ETCD),
+            );
         }
-        let members: Vec<SocketAddr> = list.iter().filter_map(|member| listener(member, ETCD_PORT)).collect();
+        let members: Vec<SocketAddr> = list
+            .iter()
+            .filter_map(|member| listener(member, ETCD_PORT))
+            .collect();
         (members.len() == list.len()).then_some(members)
     });
     let path = |key| section.get(key).map(|value| file(&value, dir));
     let ca = path("ca");
-    let identity = both(section, ["certificate", "key"], path("certificate"), path("key"));
-    let user = section.get("user").map(|value| value.checked("the name of a user of etcd", |text| !text.is_empty()));
-    let login = both(section, ["user", "password_file"], user, path("password_file"));
+    let identity = both(
+        section,
+        ["certificate", "key"],
+        path("certificate"),
+        path("key"),
+    );
+    let user = section
+        .get("user")
+        .map(|value| value.checked("the name of a user of etcd", |text| !text.is_empty()));
+    let login = both(
+        section,
+        ["user", "password_file"],
+        user,
+        path("password_file"),
+    );
     if ca.is_none() && (matches!(identity, Some(Some(_))) || matches!(login, Some(Some(_)))) {
         section.missing("ca", "the certificate that vouches for the members: with it TLS is spoken, and a password is not sent without");
         return None;
     }
-    Some(Etcd { endpoints: endpoints?, ca: transpose(ca)?, identity: identity?, login: login? })
+    Some(Etcd {
+        endpoints: endpoints?,
+        ca: transpose(ca)?,
+        identity: identity?,
+        login: login?,
+    })
 }
 
 /// Two keys that are there together, or not at all.
-fn both<T, U>(section: &Section<'_>, keys: [&str; 2], one: Option<Option<T>>, other: Option<Option<U>>) -> Option<Option<(T, U)>> {
+fn both<T, U>(
+    section: &Section<'_>,
+    keys: [&str; 2],
+    one: Option<Option<T>>,
+    other: Option<Option<U>>,
+) -> Option<Option<(T, U)>> {
     match (one, other) {
         (None, None) => Some(None),
         (Some(one), Some(other)) => one.zip(other).map(Some),
         (one, _) => {
-            section.missing(keys[usize::from(one.is_some())], &format!("{} and {} together", keys[0], keys[1]));
+            section.missing(
+                keys[usize::from(one.is_some())],
+                &format!("{} and {} together", keys[0], keys[1]),
+            );
             None
         }
     }
@@ -275,9 +399,16 @@ fn both<T, U>(section: &Section<'_>, keys: [&str; 2], one: Option<Option<T>>, ot
 
 /// Where somebody listens.
 fn listener(value: &Value<'_>, port: u16) -> Option<SocketAddr> {
-    let address: SocketAddr = value.parsed(&format!("an IP address and a port, such as \"10.0.0.9:{port}\""), |text| {
-        text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(|address| (address, port).into()))
-    })?;
+    let address: SocketAddr = value.parsed(
+        &format!("an IP address and a port, such as \"10.0.0.9:{port}\""),
+        |text| {
+            text.parse().ok().or_else(|| {
+                text.parse::<IpAddr>()
+                    .ok()
+                    .map(|address| (address, port).into())
+            })
+        },
+    )?;
     if address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0 {
         value.unlike("the address and the port of one host");
         return None;
@@ -287,13 +418,31 @@ fn listener(value: &Value<'_>, port: u16) -> Option<SocketAddr> {
 
 fn ports(section: &Section<'_>) -> Option<Ports> {
     let default = Ports::default();
-    let port = |key, default| section.get(key).map_or(Some(default), |value| value.number(1, u16::MAX));
-    let (heartbeat, control, http) = (port("heartbeat", default.heartbeat), port("control", default.control), port("http", default.http));
-    let console = section.get("console").map_or(Some(default.console), |value| value.number(0, u16::MAX));
+    let port = |key, default| {
+        section
+            .get(key)
+            .map_or(Some(default), |value| value.number(1, u16::MAX))
+    };
+    let (heartbeat, control, http) = (
+        port("heartbeat", default.heartbeat),
+        port("control", default.control),
+        port("http", default.http),
+    );
+    let console = section
+        .get("console")
+        .map_or(Some(default.console), |value| value.number(0, u16::MAX));
     section.finish();
-    let ports = Ports { heartbeat: heartbeat?, control: control?, http: http?, console: console? };
+    let ports = Ports {
+        heartbeat: heartbeat?,
+        control: control?,
+        http: http?,
+        console: console?,
+    };
     if ports.control == ports.http || [ports.control, ports.http].contains(&ports.console) {
-        let found = format!("control {}, http {}, console {}", ports.control, ports.http, ports.console);
+        let found = format!(
+            "control {}, http {}, console {}",
+            ports.control, ports.http, ports.console
+        );
         section.wrong(found, "three different ports: all are TCP");
     }
     Some(ports)
@@ -312,37 +461,79 @@ fn http(section: &Section<'_>, dir: &Path, ports: Option<Ports>) -> Option<Http>
     let path = |key| section.need(key, all).and_then(|value| file(&value, dir));
     let (certificate, key, token_file) = (path("certificate"), path("key"), path("token_file"));
     section.finish();
-    Some(Http { tls: Some(Tls { port: port?, certificate: certificate?, key: key?, token_file: token_file? }) })
+    Some(Http {
+        tls: Some(Tls {
+            port: port?,
+            certificate: certificate?,
+            key: key?,
+            token_file: token_file?,
+        }),
+    })
 }
 
 fn fence(section: &Section<'_>, dir: &Path) -> Option<Fence> {
-    let program = section.need("command", "a program that switches off the node UNDERSTUDY_NODE");
+    let program = section.need(
+        "command",
+        "a program that switches off the node UNDERSTUDY_NODE",
+    );
     let program = program.and_then(|value| command(&value, dir));
-    let timeout = section.get("timeout").map_or(Some(FENCE_TIMEOUT), |value| value.duration(false));
+    let timeout = section
+        .get("timeout")
+        .map_or(Some(FENCE_TIMEOUT), |value| value.duration(false));
     section.finish();
-    Some(Fence { command: program?, timeout: timeout? })
+    Some(Fence {
+        command: program?,
+        timeout: timeout?,
+    })
 }
 
 fn notify(section: &Section<'_>, dir: &Path) -> Option<Notify> {
     let program = section.get("command").map(|value| command(&value, dir));
-    let webhook =
-        section.get("webhook").map(|value| load::url(&value, &["https://", "http://"], "a URL that begins with https:// or http://"));
-    let body = section.get("webhook_body").map(|value| value.text("a text").map(str::to_owned));
+    let webhook = section.get("webhook").map(|value| {
+        load::url(
+            &value,
+            &["https://", "http://"],
+            "a URL that begins with https:// or http://",
+        )
+    });
+    let body = section
+        .get("webhook_body")
+        .map(|value| value.text("a text").map(str::to_owned));
     if let Some(value) = section.get("webhook_body").filter(|_| webhook.is_none()) {
         value.wrong("no webhook", "the URL that gets it, as webhook");
     }
     let keys = ["mail_server", "mail_from", "mail_to"];
-    let mail = keys.iter().any(|key| section.get(key).is_some()).then(|| mail(section));
+    let mail = keys
+        .iter()
+        .any(|key| section.get(key).is_some())
+        .then(|| mail(section));
     section.finish();
-    Some(Notify { command: transpose(program)?, webhook: transpose(webhook)?, webhook_body: transpose(body)?, mail: transpose(mail)? })
+    Some(Notify {
+        command: transpose(program)?,
+        webhook: transpose(webhook)?,
+        webhook_body: transpose(body)?,
+        mail: transpose(mail)?,
+    })
 }
 
 fn mail(section: &Section<'_>) -> Option<Smtp> {
     let all = "mail_server, mail_from and mail_to together";
     let url = "smtps://HOST, or smtp://HOST where TLS begins by STARTTLS, with USER:PASSWORD@ before the host if it wants them";
-    let server = section.need("mail_server", all).and_then(|value| load::url(&value, &["smtps://", "smtp://"], url));
-    let (address, is_address) = ("an address of mail", |text: &str| text.parse::<lettre::message::Mailbox>().is_ok());
-    let from = section.need("mail_from", all).and_then(|value| value.checked(address, is_address));
-    let to = section.need("mail_to", all).and_then(|value| value.texts("a list of addresses of mail", is_address));
-    Some(Smtp { server: server?, from: from?, to: to? })
+    let server = section
+        .need("mail_server", all)
+        .and_then(|value| load::url(&value, &["smtps://", "smtp://"], url));
+    let (address, is_address) = ("an address of mail", |text: &str| {
+        text.parse::<lettre::message::Mailbox>().is_ok()
+    });
+    let from = section
+        .need("mail_from", all)
+        .and_then(|value| value.checked(address, is_address));
+    let to = section
+        .need("mail_to", all)
+        .and_then(|value| value.texts("a list of addresses of mail", is_address));
+    Some(Smtp {
+        server: server?,
+        from: from?,
+        to: to?,
+    })
 }

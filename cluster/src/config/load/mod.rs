@@ -41,7 +41,13 @@ pub fn load_cluster_file(file: &Path) -> Result<Cluster, Vec<Problem>> {
     let file = absolute(file);
     let text = read::text(&file).map_err(|problem| vec![problem])?;
     let dir = file.parent().unwrap_or(Path::new("/"));
-    parse(&file, &text, |root| cluster::read(root, dir, blake3::hash(text.as_bytes()).to_hex().to_string()))
+    parse(&file, &text, |root| {
+        cluster::read(
+            root,
+            dir,
+            blake3::hash(text.as_bytes()).to_hex().to_string(),
+        )
+    })
 }
 
 /// Reads `DIR/modules/NAME/module.toml`, and looks at the scripts beside it.
@@ -59,15 +65,29 @@ pub fn load_module(dir: &Path, name: &str, cluster: &Cluster) -> Result<Module, 
 pub fn load_module_file(file: &Path, cluster: &Cluster) -> Result<Module, Vec<Problem>> {
     let file = absolute(file);
     let folder = file.parent().unwrap_or(Path::new("/"));
-    let name = folder.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-    let whole =
-        |found: String, expected: &str| Problem { file: file.clone(), line: 0, key: String::new(), found, expected: expected.into() };
+    let name = folder
+        .file_name()
+        .map(|name| name.to_string_lossy().into_owned())
+        .unwrap_or_default();
+    let whole = |found: String, expected: &str| Problem {
+        file: file.clone(),
+        line: 0,
+        key: String::new(),
+        found,
+        expected: expected.into(),
+    };
     if !words::is_name(&name) {
-        return Err(vec![whole(format!("a folder named {}", words::quoted(&name)), &format!("a module's name: {}", words::NAME))]);
+        return Err(vec![whole(
+            format!("a folder named {}", words::quoted(&name)),
+            &format!("a module's name: {}", words::NAME),
+        )]);
     }
     let text = read::text(&file).map_err(|problem| vec![problem])?;
-    let digest = folder_digest(folder).map_err(|why| vec![whole(why, "a folder of regular files and folders")])?;
-    parse(&file, &text, |root| module::read(root, folder, &name, cluster, digest))
+    let digest = folder_digest(folder)
+        .map_err(|why| vec![whole(why, "a folder of regular files and folders")])?;
+    parse(&file, &text, |root| {
+        module::read(root, folder, &name, cluster, digest)
+    })
 }
 
 /// Everything in a configuration directory, and whether it goes together. The modules come in the order of their
@@ -75,13 +95,24 @@ pub fn load_module_file(file: &Path, cluster: &Cluster) -> Result<Module, Vec<Pr
 ///
 /// # Errors
 /// The mistakes of `cluster.toml`, or that the modules cannot be listed. Those of a module stand beside its name.
-#[expect(clippy::type_complexity, reason = "the cluster and each module fail by themselves")]
-pub fn load_all(dir: &Path) -> Result<(Cluster, Vec<(String, Result<Module, Vec<Problem>>)>), Vec<Problem>> {
+#[expect(
+    clippy::type_complexity,
+    reason = "the cluster and each module fail by themselves"
+)]
+pub fn load_all(
+    dir: &Path,
+) -> Result<(Cluster, Vec<(String, Result<Module, Vec<Problem>>)>), Vec<Problem>> {
     let cluster = load_cluster(dir)?;
     let names = module_names(dir).map_err(|problem| vec![problem])?;
-    let mut modules: Vec<_> = names.into_iter().map(|name| (load_module(dir, &name, &cluster), name)).map(|(m, n)| (n, m)).collect();
+    let mut modules: Vec<_> = names
+        .into_iter()
+        .map(|name| (load_module(dir, &name, &cluster), name))
+        .map(|(m, n)| (n, m))
+        .collect();
     for (name, problem) in module::problems(&modules) {
-        let Some((_, outcome)) = modules.iter_mut().find(|(other, _)| *other == name) else { continue };
+        let Some((_, outcome)) = modules.iter_mut().find(|(other, _)| *other == name) else {
+            continue;
+        };
         match outcome {
             Ok(_) => *outcome = Err(vec![problem]),
             Err(problems) => problems.push(problem),
@@ -98,9 +129,22 @@ pub fn load_further(dir: &Path, file: &Path) -> Result<Module, Vec<Problem>> {
     let (cluster, mut modules) = load_all(dir)?;
     let new = load_module_file(file, &cluster)?;
     modules.push((new.name.clone(), Ok(new.clone())));
-    let between = module::problems(&modules).into_iter().map(|(_, problem)| problem);
-    let problems: Vec<Problem> = between.chain(modules.into_iter().filter_map(|(_, module)| module.err()).flatten()).collect();
-    if problems.is_empty() { Ok(new) } else { Err(problems) }
+    let between = module::problems(&modules)
+        .into_iter()
+        .map(|(_, problem)| problem);
+    let problems: Vec<Problem> = between
+        .chain(
+            modules
+                .into_iter()
+                .filter_map(|(_, module)| module.err())
+                .flatten(),
+        )
+        .collect();
+    if problems.is_empty() {
+        Ok(new)
+    } else {
+        Err(problems)
+    }
 }
 
 /// The folders below `DIR/modules`, in order; hidden ones are none. No such folder: no modules.
@@ -120,7 +164,8 @@ pub fn module_names(dir: &Path) -> Result<Vec<String>, Problem> {
     };
     let mut names = Vec::new();
     for entry in entries {
-        let entry = entry.map_err(|error| problem(format!("nothing that can be read ({error})")))?;
+        let entry =
+            entry.map_err(|error| problem(format!("nothing that can be read ({error})")))?;
         let name = entry.file_name().to_string_lossy().into_owned();
         if !name.starts_with('.') && entry.path().is_dir() {
             names.push(name);
@@ -134,7 +179,11 @@ pub fn module_names(dir: &Path) -> Result<Vec<String>, Problem> {
 }
 
 /// Reads a document with `read`, which may return a value only when it complained of nothing.
-fn parse<T>(file: &Path, text: &str, read: impl FnOnce(&Section<'_>) -> Option<T>) -> Result<T, Vec<Problem>> {
+fn parse<T>(
+    file: &Path,
+    text: &str,
+    read: impl FnOnce(&Section<'_>) -> Option<T>,
+) -> Result<T, Vec<Problem>> {
     let document = Document::parse(file, text)?;
     let root = document.root();
     let value = read(&root);
@@ -159,16 +208,25 @@ fn schema(root: &Section<'_>) {
 
 /// A file, relative to `dir` unless absolute.
 fn file(value: &Value<'_>, dir: &Path) -> Option<PathBuf> {
-    value.parsed("the path of a file", |text| (!text.is_empty() && !text.ends_with('/')).then(|| dir.join(text)))
+    value.parsed("the path of a file", |text| {
+        (!text.is_empty() && !text.ends_with('/')).then(|| dir.join(text))
+    })
 }
 
 /// A program and its arguments; the program is absolute, or lies in `dir`.
 fn command(value: &Value<'_>, dir: &Path) -> Option<Vec<String>> {
-    let expected = "a list of a program and its arguments, such as [\"/usr/bin/thing\", \"--flag\"]";
+    let expected =
+        "a list of a program and its arguments, such as [\"/usr/bin/thing\", \"--flag\"]";
     let values = value.list()?;
-    let mut words: Vec<String> = values.iter().filter_map(|value| value.text(expected)).map(str::to_owned).collect();
+    let mut words: Vec<String> = values
+        .iter()
+        .filter_map(|value| value.text(expected))
+        .map(str::to_owned)
+        .collect();
     match words.first_mut() {
-        Some(program) if !program.is_empty() => *program = dir.join(&*program).to_string_lossy().into_owned(),
+        Some(program) if !program.is_empty() => {
+            *program = dir.join(&*program).to_string_lossy().into_owned()
+        }
         _ => {
             value.wrong("no program", expected);
             return None;
@@ -179,7 +237,8 @@ fn command(value: &Value<'_>, dir: &Path) -> Option<Vec<String>> {
 
 /// The address of one host.
 fn host(value: &Value<'_>) -> Option<IpAddr> {
-    let address: IpAddr = value.read("an IP address, such as \"10.0.0.1\" or \"fd00::1\" (names are not looked up)")?;
+    let address: IpAddr = value
+        .read("an IP address, such as \"10.0.0.1\" or \"fd00::1\" (names are not looked up)")?;
     if address.is_unspecified() || address.is_multicast() {
         value.unlike("the address of one host");
         return None;
@@ -190,8 +249,12 @@ fn host(value: &Value<'_>) -> Option<IpAddr> {
 /// A URL that begins with one of these.
 fn url(value: &Value<'_>, begins: &[&str], expected: &str) -> Option<String> {
     let sound = |text: &str| {
-        let host = begins.iter().find_map(|scheme| text.strip_prefix(scheme)).and_then(|rest| rest.split('/').next());
-        host.is_some_and(|host| !host.is_empty()) && !text.chars().any(|c| c.is_whitespace() || c.is_control())
+        let host = begins
+            .iter()
+            .find_map(|scheme| text.strip_prefix(scheme))
+            .and_then(|rest| rest.split('/').next());
+        host.is_some_and(|host| !host.is_empty())
+            && !text.chars().any(|c| c.is_whitespace() || c.is_control())
     };
     value.checked(expected, sound)
 }
@@ -199,7 +262,10 @@ fn url(value: &Value<'_>, begins: &[&str], expected: &str) -> Option<String> {
 /// A path that stays below the folder it is relative to.
 fn is_below(text: &str) -> bool {
     let path = Path::new(text);
-    path.components().next().is_some() && path.components().all(|part| matches!(part, Component::Normal(_)))
+    path.components().next().is_some()
+        && path
+            .components()
+            .all(|part| matches!(part, Component::Normal(_)))
 }
 
 /// A whole path, without `.` and `..`, that is not the root.
@@ -238,11 +304,20 @@ pub fn folder_files(folder: &Path) -> Result<Vec<(PathBuf, bool)>, String> {
     Ok(files)
 }
 
-fn walk(folder: &Path, below: &Path, depth: usize, files: &mut Vec<(PathBuf, bool)>) -> Result<(), String> {
+fn walk(
+    folder: &Path,
+    below: &Path,
+    depth: usize,
+    files: &mut Vec<(PathBuf, bool)>,
+) -> Result<(), String> {
     let at = folder.join(below);
     let cannot = |error: io::Error| format!("{}, which cannot be read ({error})", at.display());
     if depth > limits::DEPTH {
-        return Err(format!("{}, more than {} folders deep", at.display(), limits::DEPTH));
+        return Err(format!(
+            "{}, more than {} folders deep",
+            at.display(),
+            limits::DEPTH
+        ));
     }
     for entry in std::fs::read_dir(&at).map_err(cannot)? {
         let entry = entry.map_err(cannot)?;
@@ -258,10 +333,17 @@ fn walk(folder: &Path, below: &Path, depth: usize, files: &mut Vec<(PathBuf, boo
         } else if metadata.is_file() {
             files.push((path, metadata.mode() & 0o100 != 0));
         } else {
-            return Err(format!("{}, which is neither a regular file nor a folder", entry.path().display()));
+            return Err(format!(
+                "{}, which is neither a regular file nor a folder",
+                entry.path().display()
+            ));
         }
         if files.len() > limits::FOLDER_FILES {
-            return Err(format!("more than {} files in {}", limits::FOLDER_FILES, folder.display()));
+            return Err(format!(
+                "more than {} files in {}",
+                limits::FOLDER_FILES,
+                folder.display()
+            ));
         }
     }
     Ok(())
@@ -273,10 +355,18 @@ pub fn folder_digest(folder: &Path) -> Result<String, String> {
     for (path, executable) in folder_files(folder)? {
         let name = path.as_os_str().as_encoded_bytes();
         let mut content = blake3::Hasher::new();
-        let file = File::open(folder.join(&path)).and_then(|file| content.update_reader(file).map(drop));
-        file.map_err(|error| format!("{}, which cannot be read ({error})", folder.join(&path).display()))?;
+        let file =
+            File::open(folder.join(&path)).and_then(|file| content.update_reader(file).map(drop));
+        file.map_err(|error| {
+            format!(
+                "{}, which cannot be read ({error})",
+                folder.join(&path).display()
+            )
+        })?;
         // The length keeps a name from running into what follows it.
-        all.update(&(name.len() as u64).to_le_bytes()).update(name).update(&[u8::from(executable)]);
+        all.update(&(name.len() as u64).to_le_bytes())
+            .update(name)
+            .update(&[u8::from(executable)]);
         all.update(content.finalize().as_bytes());
     }
     Ok(all.finalize().to_hex().to_string())
@@ -293,6 +383,12 @@ struct ModuleContext<'a> {
 /// The name of another module whose folder is there.
 fn other_module(value: &Value<'_>, name: &str, folder: &Path) -> Option<String> {
     let expected = "the name of another module: its folder below modules";
-    let there = |other: &str| folder.parent().is_some_and(|modules| modules.join(other).join(MODULE_FILE).is_file());
-    value.checked(expected, |other| words::is_name(other) && other != name && there(other))
+    let there = |other: &str| {
+        folder
+            .parent()
+            .is_some_and(|modules| modules.join(other).join(MODULE_FILE).is_file())
+    };
+    value.checked(expected, |other| {
+        words::is_name(other) && other != name && there(other)
+    })
 }

@@ -14,7 +14,11 @@ fn module(text: &str) -> Vec<String> {
     let folder = Folder::new();
     folder.module("m", text);
     let cluster = folder.cluster();
-    folder.told(load_module(folder.path(), "m", &cluster)).iter().map(|line| line.replace("modules/m/", "")).collect()
+    folder
+        .told(load_module(folder.path(), "m", &cluster))
+        .iter()
+        .map(|line| line.replace("modules/m/", ""))
+        .collect()
 }
 
 /// The contract's module with one line replaced.
@@ -71,7 +75,10 @@ fn files_that_are_none() {
     std::fs::remove_file(folder.path().join("cluster.toml")).unwrap();
     let told = folder.told(load_cluster(folder.path()));
     assert_eq!(told.len(), 1);
-    assert!(told[0].starts_with("cluster.toml: found nothing that can be read (No such file"), "{told:?}");
+    assert!(
+        told[0].starts_with("cluster.toml: found nothing that can be read (No such file"),
+        "{told:?}"
+    );
     std::fs::create_dir(folder.path().join("cluster.toml")).unwrap();
     assert!(folder.told(load_cluster(folder.path()))[0].contains("no regular file"));
     std::fs::remove_dir(folder.path().join("cluster.toml")).unwrap();
@@ -83,8 +90,16 @@ fn files_that_are_none() {
 
 #[test]
 fn nodes_must_go_together() {
-    let node = |name: &str, addresses: &str| format!("[[node]]\nname = \"{name}\"\naddresses = {addresses}\n");
-    let told = |nodes: &[String]| cluster(&format!("schema = 1\nname = \"c\"\nkey_file = \"k\"\n{}", nodes.concat())).join("\n");
+    let node = |name: &str, addresses: &str| {
+        format!("[[node]]\nname = \"{name}\"\naddresses = {addresses}\n")
+    };
+    let told = |nodes: &[String]| {
+        cluster(&format!(
+            "schema = 1\nname = \"c\"\nkey_file = \"k\"\n{}",
+            nodes.concat()
+        ))
+        .join("\n")
+    };
     let one = node("a", "[\"10.0.0.1\", \"10.1.0.1\"]");
     insta::assert_snapshot!(
         [
@@ -92,9 +107,21 @@ fn nodes_must_go_together() {
             told(&[one.clone(), node("b", "[\"10.0.0.1\", \"10.1.0.2\"]")]),
             told(&[one.clone(), node("b", "[\"10.0.0.2\"]")]),
             told(&[one.clone(), node("b", "[\"10.0.0.2\", \"fd00::2\"]")]),
-            told(&[one.clone(), node("b", "[\"10.0.0.2\", { bind = \"10.1.0.2\", roles = [\"heartbeat\"] }]")]),
-            told(&[node("a", "[{ bind = \"10.0.0.1\", roles = [\"heartbeat\"] }]")]),
-            told(&[node("a", "[{ bind = \"10.0.0.1\", roles = [\"heartbeats\"], bnd = 1 }]")]),
+            told(&[
+                one.clone(),
+                node(
+                    "b",
+                    "[\"10.0.0.2\", { bind = \"10.1.0.2\", roles = [\"heartbeat\"] }]"
+                )
+            ]),
+            told(&[node(
+                "a",
+                "[{ bind = \"10.0.0.1\", roles = [\"heartbeat\"] }]"
+            )]),
+            told(&[node(
+                "a",
+                "[{ bind = \"10.0.0.1\", roles = [\"heartbeats\"], bnd = 1 }]"
+            )]),
             told(&[node("a", "[{ roles = [\"heartbeat\"] }]")]),
             told(&[node("a", "[]")]),
             told(&[node("a", "\"10.0.0.1\"")]),
@@ -199,24 +226,52 @@ Z = 3
 fn directories_of_a_module_must_go_together() {
     let also = |more: &str| changed("[[virtual_ip]]", &format!("{more}[[virtual_ip]]")).join("\n");
     let table = |words: &str| format!("[[replicate]]\n{words}\n");
-    let many: String = (0..limits::DIRECTORIES).map(|number| table(&format!("directory = \"/many/{number}\""))).collect();
+    let many: String = (0..limits::DIRECTORIES)
+        .map(|number| table(&format!("directory = \"/many/{number}\"")))
+        .collect();
     let told = [
-        ("below", also(&table("directory = \"/var/lib/postgresql/15/main/pg_wal\""))),
+        (
+            "below",
+            also(&table("directory = \"/var/lib/postgresql/15/main/pg_wal\"")),
+        ),
         ("above", also(&table("directory = \"/var/lib/postgresql\""))),
-        ("equal", also(&table("directory = \"/var/lib/postgresql/15/main\"\nname = \"other\""))),
-        ("same name", also(&(table("directory = \"/srv/a\"") + &table("directory = \"/opt/a\"")))),
-        ("a name with a slash", also(&table("directory = \"/srv\"\nname = \"a/b\""))),
+        (
+            "equal",
+            also(&table(
+                "directory = \"/var/lib/postgresql/15/main\"\nname = \"other\"",
+            )),
+        ),
+        (
+            "same name",
+            also(&(table("directory = \"/srv/a\"") + &table("directory = \"/opt/a\""))),
+        ),
+        (
+            "a name with a slash",
+            also(&table("directory = \"/srv\"\nname = \"a/b\"")),
+        ),
         ("too many", also(&many)),
-        ("good", also(&(table("directory = \"/srv\"") + &table("directory = \"/opt/b c\"\nname = \"second\"")))),
+        (
+            "good",
+            also(
+                &(table("directory = \"/srv\"")
+                    + &table("directory = \"/opt/b c\"\nname = \"second\"")),
+            ),
+        ),
     ];
-    insta::assert_snapshot!(told.map(|(what, told)| format!("{what}: {told}")).join("\n"));
+    insta::assert_snapshot!(
+        told.map(|(what, told)| format!("{what}: {told}"))
+            .join("\n")
+    );
 }
 
 #[test]
 fn directories_that_cannot_be() {
     for bad in ["/", "//", "", "srv", "/srv/../etc", "/srv/./x"] {
         let told = changed("/var/lib/postgresql/15/main", bad);
-        assert!(told.len() == 1 && told[0].starts_with("module.toml:10: replicate.directory: found "), "{bad}: {told:?}");
+        assert!(
+            told.len() == 1 && told[0].starts_with("module.toml:10: replicate.directory: found "),
+            "{bad}: {told:?}"
+        );
     }
     let folder = Folder::new();
     let inside = folder.path().join("data").display().to_string();
@@ -224,7 +279,10 @@ fn directories_that_cannot_be() {
     for bad in [inside, above] {
         folder.module("m", &MODULE.replace("/var/lib/postgresql/15/main", &bad));
         let told = folder.told(load_module(folder.path(), "m", &folder.cluster()));
-        assert!(told.len() == 1 && told[0].contains("apart from the configuration's"), "{told:?}");
+        assert!(
+            told.len() == 1 && told[0].contains("apart from the configuration's"),
+            "{told:?}"
+        );
     }
 }
 
@@ -233,7 +291,10 @@ fn one_way_to_run() {
     let told = |application: &str| {
         let (top, rest) = MODULE.split_once("[application]").unwrap();
         let (_, checks) = rest.split_once("[[check]]").unwrap();
-        module(&format!("{top}[application]\n{application}\n\n[[check]]{checks}")).join("\n")
+        module(&format!(
+            "{top}[application]\n{application}\n\n[[check]]{checks}"
+        ))
+        .join("\n")
     };
     insta::assert_snapshot!(
         [
@@ -295,8 +356,15 @@ fn a_kind_has_its_own_keys() {
     let farm = "schema = 1\nkind = \"farm\"\nnodes = [\"node1\", \"node2\"]\n";
     insta::assert_snapshot!(
         [
-            module(&format!("{farm}ack = \"disk\"\nfailback = true\n[[replicate]]\ndirectory = \"/srv\"\n")).join("\n"),
-            module(&MODULE.replace("[application]", "[farm]\nlost_after = \"1s\"\n[application]")).join("\n"),
+            module(&format!(
+                "{farm}ack = \"disk\"\nfailback = true\n[[replicate]]\ndirectory = \"/srv\"\n"
+            ))
+            .join("\n"),
+            module(&MODULE.replace(
+                "[application]",
+                "[farm]\nlost_after = \"1s\"\n[application]"
+            ))
+            .join("\n"),
             module(&MODULE.replace("kind = \"mirror\"  ", "kind = \"mirrored\"  ")).join("\n"),
             module("schema = 1\nkind = \"service\"\nnodes = [\"node1\", \"node2\"]\n").join("\n"),
             module("schema = 1\nkind = \"mirror\"\nnodes = [\"node1\", \"node1\"]\n").join("\n"),
@@ -326,12 +394,20 @@ fn a_script_with_lines_of_windows() {
     folder.module("m", "schema = 1\nkind = \"service\"\nnodes = [\"node1\"]\n[application]\nstart = \"start\"\nstop = \"stop\"\n");
     folder.write("modules/m/start", "#!/bin/sh\r\nexit 0\r\n");
     let told = load_module(folder.path(), "m", &folder.cluster()).unwrap_err();
-    assert!(told.len() == 1 && told[0].found.contains("end as on Windows"), "{told:?}");
+    assert!(
+        told.len() == 1 && told[0].found.contains("end as on Windows"),
+        "{told:?}"
+    );
 }
 
 #[test]
 fn farms() {
-    let told = |more: &str| module(&format!("schema = 1\nkind = \"farm\"\nnodes = [\"node1\", \"node2\"]\n{more}")).join("\n");
+    let told = |more: &str| {
+        module(&format!(
+            "schema = 1\nkind = \"farm\"\nnodes = [\"node1\", \"node2\"]\n{more}"
+        ))
+        .join("\n")
+    };
     let address = "[[virtual_ip]]\naddress = \"10.0.0.9/24\"\n";
     let rule = "[[load_balancing]]\nprotocol = \"tcp\"\nport = 80\n";
     insta::assert_snapshot!(
@@ -354,18 +430,35 @@ fn farms() {
 #[test]
 fn modules_must_go_together() {
     let folder = Folder::new();
-    folder.module("a", &format!("depends_on = [\"b\"]\n{}", MODULE.replace("address = \"10.0.0.100/24\"", "address = \"10.0.0.101/24\"")));
-    folder.module("b", &format!("depends_on = [\"c\"]\n{}", MODULE.replace("/var/lib/postgresql/15/main", "/var/lib/postgresql/15")));
+    folder.module(
+        "a",
+        &format!(
+            "depends_on = [\"b\"]\n{}",
+            MODULE.replace("address = \"10.0.0.100/24\"", "address = \"10.0.0.101/24\"")
+        ),
+    );
+    folder.module(
+        "b",
+        &format!(
+            "depends_on = [\"c\"]\n{}",
+            MODULE.replace("/var/lib/postgresql/15/main", "/var/lib/postgresql/15")
+        ),
+    );
     folder.module(
         "c",
         &format!(
             "depends_on = [\"a\", \"s\"]\n{}",
-            MODULE.replace("/var/lib/postgresql/15/main", "/srv/c").replace("10.0.0.100/24", "10.0.0.102/24")
+            MODULE
+                .replace("/var/lib/postgresql/15/main", "/srv/c")
+                .replace("10.0.0.100/24", "10.0.0.102/24")
         ),
     );
     folder.module("s", "schema = 1\nkind = \"service\"\nnodes = [\"node1\"]\nvirtual_ip = [{ address = \"10.0.0.100/24\" }]\n");
     let (_, modules) = load_all(folder.path()).unwrap();
-    let told: Vec<String> = modules.into_iter().flat_map(|(_, module)| folder.told(module)).collect();
+    let told: Vec<String> = modules
+        .into_iter()
+        .flat_map(|(_, module)| folder.told(module))
+        .collect();
     insta::assert_snapshot!(told.join("\n"));
 }
 
@@ -376,6 +469,8 @@ fn folders_must_have_a_modules_name() {
     let cluster = folder.cluster();
     let told = folder.told(load_module(folder.path(), "a b", &cluster));
     assert!(told[0].starts_with("modules/a b/module.toml: found a folder named \"a b\", expected a module's name: at most 64"), "{told:?}");
-    assert!(folder.told(load_module(folder.path(), "../..", &cluster))[0].contains("a module's name"));
+    assert!(
+        folder.told(load_module(folder.path(), "../..", &cluster))[0].contains("a module's name")
+    );
     assert!(folder.told(load_module(folder.path(), "none", &cluster))[0].contains("No such file"));
 }

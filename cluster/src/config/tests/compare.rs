@@ -3,12 +3,21 @@
 use super::*;
 
 fn facts(node: &str) -> NodeFacts {
-    let owner = Owner { uid: 105, user: Some("postgres".into()), gid: 110, group: Some("postgres".into()) };
+    let owner = Owner {
+        uid: 105,
+        user: Some("postgres".into()),
+        gid: 110,
+        group: Some("postgres".into()),
+    };
     NodeFacts {
         node: node.into(),
         version: "1.2.3".into(),
         cluster: "c".into(),
-        modules: [("db".to_owned(), "d".to_owned()), ("web".to_owned(), "w".to_owned())].into(),
+        modules: [
+            ("db".to_owned(), "d".to_owned()),
+            ("web".to_owned(), "w".to_owned()),
+        ]
+        .into(),
         owners: [("/srv/db".to_owned(), owner)].into(),
         users: [("root".to_owned(), 0), ("postgres".to_owned(), 105)].into(),
         groups: [("root".to_owned(), 0), ("postgres".to_owned(), 110)].into(),
@@ -23,11 +32,20 @@ fn told(a: &NodeFacts, b: &NodeFacts) -> Vec<String> {
 #[test]
 fn alike() {
     assert_eq!(compare(&facts("n1"), &facts("n2")), []);
-    let root = Owner { uid: 0, user: Some("root".into()), gid: 0, group: Some("root".into()) };
+    let root = Owner {
+        uid: 0,
+        user: Some("root".into()),
+        gid: 0,
+        group: Some("root".into()),
+    };
     let mut empty = facts("n2");
     empty.owners.insert("/srv/db".into(), root);
     empty.clock += 4_999;
-    assert_eq!(compare(&facts("n1"), &empty), [], "a new directory that is still root's gets its owner with the data");
+    assert_eq!(
+        compare(&facts("n1"), &empty),
+        [],
+        "a new directory that is still root's gets its owner with the data"
+    );
 }
 
 #[test]
@@ -74,8 +92,14 @@ fn owners_of_data() {
 #[test]
 fn they_travel() {
     let facts = facts("n1");
-    assert_eq!(rmp_serde::from_slice::<NodeFacts>(&rmp_serde::to_vec_named(&facts).unwrap()).unwrap(), facts);
-    assert_eq!(serde_json::from_str::<NodeFacts>(&serde_json::to_string(&facts).unwrap()).unwrap(), facts);
+    assert_eq!(
+        rmp_serde::from_slice::<NodeFacts>(&rmp_serde::to_vec_named(&facts).unwrap()).unwrap(),
+        facts
+    );
+    assert_eq!(
+        serde_json::from_str::<NodeFacts>(&serde_json::to_string(&facts).unwrap()).unwrap(),
+        facts
+    );
 }
 
 #[test]
@@ -83,14 +107,32 @@ fn of_this_machine() {
     use crate::config::tests::{Folder, MODULE};
     let folder = Folder::new();
     let data = tempfile::tempdir().unwrap();
-    folder.module("db", &MODULE.replace("/var/lib/postgresql/15/main", &data.path().display().to_string()));
+    folder.module(
+        "db",
+        &MODULE.replace(
+            "/var/lib/postgresql/15/main",
+            &data.path().display().to_string(),
+        ),
+    );
     let (cluster, modules) = crate::config::load_all(folder.path()).unwrap();
-    let modules: Vec<Module> = modules.into_iter().map(|(_, module)| module.unwrap()).collect();
+    let modules: Vec<Module> = modules
+        .into_iter()
+        .map(|(_, module)| module.unwrap())
+        .collect();
     let facts = facts_for_compare(&cluster, &modules, "node1", "1.0");
     let metadata = data.path().metadata().unwrap();
     let owner = &facts.owners[&data.path().display().to_string()];
     assert_eq!((owner.uid, owner.gid), (metadata.uid(), metadata.gid()));
     assert_eq!(facts.users["root"], 0);
     assert_eq!(facts.modules["db"], modules[0].digest);
-    assert_eq!(compare(&facts, &NodeFacts { node: "node2".into(), ..facts.clone() }), []);
+    assert_eq!(
+        compare(
+            &facts,
+            &NodeFacts {
+                node: "node2".into(),
+                ..facts.clone()
+            }
+        ),
+        []
+    );
 }

@@ -17,24 +17,56 @@ fn the_contracts_cluster() {
     assert_eq!(cluster.name, "demo");
     assert_eq!(cluster.key_file, folder.path().join("cluster.key"));
     assert_eq!(cluster.profile, Profile::LAN);
-    assert_eq!(cluster.ports, Ports { heartbeat: 7400, control: 7400, http: 7480, console: 7482 });
+    assert_eq!(
+        cluster.ports,
+        Ports {
+            heartbeat: 7400,
+            control: 7400,
+            http: 7480,
+            console: 7482
+        }
+    );
     let plain = |address: &str| {
         let address = address.parse().unwrap();
-        Network { bind: address, advertise: address, heartbeat: true, replication: true }
+        Network {
+            bind: address,
+            advertise: address,
+            heartbeat: true,
+            replication: true,
+        }
     };
     assert_eq!(
         cluster.nodes,
         [
-            NodeConfig { id: NodeId(0), name: "node1".into(), networks: vec![plain("10.0.0.1"), plain("10.1.0.1")], serial: 0 },
-            NodeConfig { id: NodeId(1), name: "node2".into(), networks: vec![plain("10.0.0.2"), plain("10.1.0.2")], serial: 0 },
+            NodeConfig {
+                id: NodeId(0),
+                name: "node1".into(),
+                networks: vec![plain("10.0.0.1"), plain("10.1.0.1")],
+                serial: 0
+            },
+            NodeConfig {
+                id: NodeId(1),
+                name: "node2".into(),
+                networks: vec![plain("10.0.0.2"), plain("10.1.0.2")],
+                serial: 0
+            },
         ]
     );
     let key_file = folder.path().join("witness.key");
-    assert_eq!(cluster.quorum, Some(Quorum::Witness { address: "10.0.0.9:7409".parse().unwrap(), key_file }));
+    assert_eq!(
+        cluster.quorum,
+        Some(Quorum::Witness {
+            address: "10.0.0.9:7409".parse().unwrap(),
+            key_file
+        })
+    );
     assert_eq!(cluster.fence, None);
     assert_eq!(cluster.notify, Notify::default());
     assert_eq!(cluster.http, Http::default());
-    assert_eq!(cluster.digest, blake3::hash(CLUSTER.as_bytes()).to_hex().to_string());
+    assert_eq!(
+        cluster.digest,
+        blake3::hash(CLUSTER.as_bytes()).to_hex().to_string()
+    );
 }
 
 #[test]
@@ -43,9 +75,18 @@ fn the_contracts_module() {
     folder.module("db", MODULE);
     let module = load_module(folder.path(), "db", &folder.cluster()).unwrap();
     let home = folder.path().join("modules/db");
-    assert_eq!((module.name.as_str(), &module.folder, module.kind), ("db", &home, ModuleKind::Mirror));
-    assert_eq!((&module.nodes[..], module.preferred), (&[NodeId(0), NodeId(1)][..], Some(NodeId(0))));
-    assert_eq!((module.failback, module.boot, module.ack), (false, Boot::Last, Ack::Memory));
+    assert_eq!(
+        (module.name.as_str(), &module.folder, module.kind),
+        ("db", &home, ModuleKind::Mirror)
+    );
+    assert_eq!(
+        (&module.nodes[..], module.preferred),
+        (&[NodeId(0), NodeId(1)][..], Some(NodeId(0)))
+    );
+    assert_eq!(
+        (module.failback, module.boot, module.ack),
+        (false, Boot::Last, Ack::Memory)
+    );
     assert_eq!(
         module.replicate,
         [Replicate {
@@ -70,7 +111,10 @@ fn the_contracts_module() {
     assert_eq!(
         module.application,
         Some(Application {
-            launch: Launch::Scripts { start: home.join("start"), stop: home.join("stop") },
+            launch: Launch::Scripts {
+                start: home.join("start"),
+                stop: home.join("stop")
+            },
             start_timeout: s(60),
             stop_timeout: s(60),
             max_restarts: 3,
@@ -81,8 +125,16 @@ fn the_contracts_module() {
         module.checks,
         [Check {
             name: "sql".into(),
-            kind: CheckKind::Tcp { addresses: vec!["10.0.0.100:5432".parse().unwrap()] },
-            timing: Timing { interval: s(5), timeout: s(3), rise: 1, fall: 2, grace: s(0) },
+            kind: CheckKind::Tcp {
+                addresses: vec!["10.0.0.100:5432".parse().unwrap()]
+            },
+            timing: Timing {
+                interval: s(5),
+                timeout: s(3),
+                rise: 1,
+                fall: 2,
+                grace: s(0)
+            },
             on_failure: FailurePolicy::Restart,
         }]
     );
@@ -92,9 +144,17 @@ fn the_contracts_module() {
 #[test]
 fn a_port_means_the_modules_own_addresses() {
     let folder = Folder::new();
-    folder.module("db", &MODULE.replace("address = \"10.0.0.100:5432\"", "port = 5432"));
+    folder.module(
+        "db",
+        &MODULE.replace("address = \"10.0.0.100:5432\"", "port = 5432"),
+    );
     let module = load_module(folder.path(), "db", &folder.cluster()).unwrap();
-    assert_eq!(module.checks[0].kind, CheckKind::Tcp { addresses: vec!["10.0.0.100:5432".parse().unwrap()] });
+    assert_eq!(
+        module.checks[0].kind,
+        CheckKind::Tcp {
+            addresses: vec!["10.0.0.100:5432".parse().unwrap()]
+        }
+    );
 }
 
 #[test]
@@ -121,18 +181,64 @@ http = { tls_port = 7443, certificate = "tls.pem", key = "tls.key", token_file =
     );
     let cluster = folder.cluster();
     let at = |name: &str| folder.path().join(name);
-    assert_eq!(cluster.profile, Profile { pulse: Duration::from_millis(500), settle: s(120), ..Profile::WAN });
-    assert_eq!(cluster.ports, Ports { heartbeat: 7500, control: 7400, http: 8080, console: 7482 });
-    assert_eq!(cluster.quorum, Some(Quorum::Tiebreaker { address: "192.168.0.254".parse().unwrap() }));
+    assert_eq!(
+        cluster.profile,
+        Profile {
+            pulse: Duration::from_millis(500),
+            settle: s(120),
+            ..Profile::WAN
+        }
+    );
+    assert_eq!(
+        cluster.ports,
+        Ports {
+            heartbeat: 7500,
+            control: 7400,
+            http: 8080,
+            console: 7482
+        }
+    );
+    assert_eq!(
+        cluster.quorum,
+        Some(Quorum::Tiebreaker {
+            address: "192.168.0.254".parse().unwrap()
+        })
+    );
     let command = vec![at("fence/ipmi").display().to_string(), "--off".into()];
-    assert_eq!(cluster.fence, Some(Fence { command, timeout: s(10) }));
-    assert_eq!(cluster.notify.webhook.as_deref(), Some("https://hooks.example.org/x"));
-    assert_eq!(cluster.notify.command.as_deref(), Some(&["/bin/tell".to_owned()][..]));
-    assert_eq!(cluster.http.tls, Some(Tls { port: 7443, certificate: at("tls.pem"), key: at("tls.key"), token_file: at("token") }));
+    assert_eq!(
+        cluster.fence,
+        Some(Fence {
+            command,
+            timeout: s(10)
+        })
+    );
+    assert_eq!(
+        cluster.notify.webhook.as_deref(),
+        Some("https://hooks.example.org/x")
+    );
+    assert_eq!(
+        cluster.notify.command.as_deref(),
+        Some(&["/bin/tell".to_owned()][..])
+    );
+    assert_eq!(
+        cluster.http.tls,
+        Some(Tls {
+            port: 7443,
+            certificate: at("tls.pem"),
+            key: at("tls.key"),
+            token_file: at("token")
+        })
+    );
     let first = &cluster.nodes[0].networks[0];
-    assert_eq!((first.bind.to_string(), first.advertise.to_string()), ("192.168.0.1".into(), "203.0.113.1".into()));
+    assert_eq!(
+        (first.bind.to_string(), first.advertise.to_string()),
+        ("192.168.0.1".into(), "203.0.113.1".into())
+    );
     assert_eq!((first.heartbeat, first.replication), (true, false));
-    assert_eq!(cluster.nodes[1].networks[0].advertise.to_string(), "203.0.113.2");
+    assert_eq!(
+        cluster.nodes[1].networks[0].advertise.to_string(),
+        "203.0.113.2"
+    );
 }
 
 const THREE: &str = r#"
@@ -180,10 +286,23 @@ run = ["/usr/sbin/nginx", "-g", "daemon off;"]
     );
     let module = load_module(folder.path(), "web", &folder.cluster()).unwrap();
     let farm = module.farm.unwrap();
-    assert_eq!((farm.weights, farm.priorities, farm.lost_after), (vec![2, 1, 0], None, s(2)));
-    assert_eq!(farm.balance[0], Balance { name: "web".into(), protocol: Protocol::Tcp, port: 80, affinity: Affinity::ClientIp });
+    assert_eq!(
+        (farm.weights, farm.priorities, farm.lost_after),
+        (vec![2, 1, 0], None, s(2))
+    );
+    assert_eq!(
+        farm.balance[0],
+        Balance {
+            name: "web".into(),
+            protocol: Protocol::Tcp,
+            port: 80,
+            affinity: Affinity::ClientIp
+        }
+    );
     assert_eq!(farm.balance[1].affinity, Affinity::ClientPort);
-    let run = ["/usr/sbin/nginx", "-g", "daemon off;"].map(str::to_owned).to_vec();
+    let run = ["/usr/sbin/nginx", "-g", "daemon off;"]
+        .map(str::to_owned)
+        .to_vec();
     assert_eq!(module.application.unwrap().launch, Launch::Run(run));
 }
 
@@ -191,7 +310,10 @@ run = ["/usr/sbin/nginx", "-g", "daemon off;"]
 fn a_farm_behind_a_load_balancer_and_a_chain() {
     let folder = Folder::new();
     folder.write("cluster.toml", THREE);
-    folder.module("plain", "schema = 1\nkind = \"farm\"\nnodes = [\"n1\", \"n2\"]\n");
+    folder.module(
+        "plain",
+        "schema = 1\nkind = \"farm\"\nnodes = [\"n1\", \"n2\"]\n",
+    );
     let plain = load_module(folder.path(), "plain", &folder.cluster()).unwrap();
     assert_eq!(plain.farm.unwrap().balance, []);
     folder.module(
@@ -205,10 +327,19 @@ fn a_farm_behind_a_load_balancer_and_a_chain() {
 #[test]
 fn an_address_may_be_a_scripts_business() {
     let folder = Folder::new();
-    folder.module("m", &MODULE.replace("interface = \"eth0\" ", "script = \"start\"\nscript_timeout = \"5s\" "));
+    folder.module(
+        "m",
+        &MODULE.replace(
+            "interface = \"eth0\" ",
+            "script = \"start\"\nscript_timeout = \"5s\" ",
+        ),
+    );
     let module = load_module(folder.path(), "m", &folder.cluster()).unwrap();
     let script = module.virtual_ips[0].script.clone().unwrap();
-    assert_eq!((script.file, script.timeout), (module.folder.join("start"), Duration::from_secs(5)));
+    assert_eq!(
+        (script.file, script.timeout),
+        (module.folder.join("start"), Duration::from_secs(5))
+    );
 }
 
 #[test]
@@ -261,15 +392,57 @@ on_failure = "stop"
     );
     let module = load_module(folder.path(), "app", &folder.cluster()).unwrap();
     let kinds: Vec<&CheckKind> = module.checks.iter().map(|check| &check.kind).collect();
-    assert_eq!(module.checks[0].timing.timeout, s(1), "no longer than the interval");
-    assert_eq!(kinds[0], &CheckKind::Ping { address: "10.0.0.254".parse().unwrap() });
-    assert_eq!(kinds[1], &CheckKind::Interface { interface: "eth0".into() });
-    assert_eq!(kinds[2], &CheckKind::Process { process: "app".into(), count: 2 });
+    assert_eq!(
+        module.checks[0].timing.timeout,
+        s(1),
+        "no longer than the interval"
+    );
+    assert_eq!(
+        kinds[0],
+        &CheckKind::Ping {
+            address: "10.0.0.254".parse().unwrap()
+        }
+    );
+    assert_eq!(
+        kinds[1],
+        &CheckKind::Interface {
+            interface: "eth0".into()
+        }
+    );
+    assert_eq!(
+        kinds[2],
+        &CheckKind::Process {
+            process: "app".into(),
+            count: 2
+        }
+    );
     let url = "http://127.0.0.1:8080/health".into();
-    assert_eq!(kinds[3], &CheckKind::Http { url, status: Some(204), contains: Some("fine".into()) });
-    assert_eq!(kinds[4], &CheckKind::Unit { unit: "app@1.service".into() });
-    assert_eq!(kinds[5], &CheckKind::Script { script: folder.path().join("modules/app/look/deep") });
-    assert_eq!(kinds[6], &CheckKind::Module { module: "db".into() });
+    assert_eq!(
+        kinds[3],
+        &CheckKind::Http {
+            url,
+            status: Some(204),
+            contains: Some("fine".into())
+        }
+    );
+    assert_eq!(
+        kinds[4],
+        &CheckKind::Unit {
+            unit: "app@1.service".into()
+        }
+    );
+    assert_eq!(
+        kinds[5],
+        &CheckKind::Script {
+            script: folder.path().join("modules/app/look/deep")
+        }
+    );
+    assert_eq!(
+        kinds[6],
+        &CheckKind::Module {
+            module: "db".into()
+        }
+    );
     assert_eq!(module.variables["PORT"], "8080");
     assert_eq!(module.depends_on, ["db"]);
 }
@@ -283,9 +456,18 @@ fn a_mirrors_own_keys() {
          start_after_power_cut = true\nfailback = true\npreferred_node = \"node2\"\n[[replicate]]\ndirectory = \"/srv//a b/\"\n",
     );
     let module = load_module(folder.path(), "m", &folder.cluster()).unwrap();
-    assert_eq!((module.ack, module.resync_max_rate, module.keep_budget), (Ack::Disk, Some(100 << 20), Some(2 << 30)));
+    assert_eq!(
+        (module.ack, module.resync_max_rate, module.keep_budget),
+        (Ack::Disk, Some(100 << 20), Some(2 << 30))
+    );
     assert!(module.low_latency && module.start_after_power_cut && module.failback);
-    assert_eq!((module.replicate[0].name.as_str(), module.replicate[0].directory.as_os_str()), ("a b", "/srv/a b".as_ref()));
+    assert_eq!(
+        (
+            module.replicate[0].name.as_str(),
+            module.replicate[0].directory.as_os_str()
+        ),
+        ("a b", "/srv/a b".as_ref())
+    );
     assert_eq!(module.nodes, [NodeId(1), NodeId(0)]);
 }
 
@@ -298,7 +480,10 @@ fn all_of_a_directory() {
     folder.write("modules/README", "");
     let (cluster, modules) = load_all(folder.path()).unwrap();
     assert_eq!(cluster.name, "demo");
-    let names: Vec<(&str, bool)> = modules.iter().map(|(name, module)| (name.as_str(), module.is_ok())).collect();
+    let names: Vec<(&str, bool)> = modules
+        .iter()
+        .map(|(name, module)| (name.as_str(), module.is_ok()))
+        .collect();
     assert_eq!(names, [("a", false), ("b", true)]);
     std::fs::remove_dir_all(folder.path().join("modules")).unwrap();
     assert_eq!(load_all(folder.path()).unwrap().1.len(), 0);
@@ -318,7 +503,11 @@ fn the_digest_of_a_folder_is_what_it_does() {
     other.write("modules/db/.start.swp", "");
     other.write("modules/db/start~", "");
     assert_eq!(before, digest(&other), "what an editor leaves behind");
-    std::fs::rename(other.path().join("modules/db/lib/part"), other.path().join("modules/db/lib/port")).unwrap();
+    std::fs::rename(
+        other.path().join("modules/db/lib/part"),
+        other.path().join("modules/db/lib/port"),
+    )
+    .unwrap();
     assert_ne!(before, digest(&other), "a name");
     folder.write("modules/db/lib/part", "#!/bin/bash\n");
     assert_ne!(before, digest(&folder), "content");

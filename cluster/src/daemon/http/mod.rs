@@ -77,7 +77,11 @@ impl Default for Doors {
 
 impl Doors {
     fn connections(&self) -> [Connections; 2] {
-        let of = |port, places: &PortSlots| Connections { port, open: places.open(), refused: places.refused() };
+        let of = |port, places: &PortSlots| Connections {
+            port,
+            open: places.open(),
+            refused: places.refused(),
+        };
         [of("public", &self.public), of("protected", &self.protected)]
     }
 }
@@ -87,15 +91,28 @@ impl Doors {
 /// # Errors
 /// An address that cannot be listened on, by its name.
 pub fn start(node: &Arc<Node>, protected: Option<Protected>) -> io::Result<HttpServer> {
-    let own = node.cluster.nodes[usize::from(node.me.0)].networks.iter().map(|network| network.bind);
-    let loopback = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
+    let own = node.cluster.nodes[usize::from(node.me.0)]
+        .networks
+        .iter()
+        .map(|network| network.bind);
+    let loopback = [
+        IpAddr::V4(Ipv4Addr::LOCALHOST),
+        IpAddr::V6(Ipv6Addr::LOCALHOST),
+    ];
     let mut addresses: Vec<IpAddr> = own.chain(loopback).collect();
     addresses.sort_unstable();
     addresses.dedup();
     let public = listen(&addresses, node.cluster.ports.http)?;
-    let protected = protected.map(|protected| listen(&addresses, protected.port()).map(|listeners| (listeners, protected))).transpose()?;
+    let protected = protected
+        .map(|protected| {
+            listen(&addresses, protected.port()).map(|listeners| (listeners, protected))
+        })
+        .transpose()?;
     let doors = Doors::default();
-    let source = NodeSource { node: node.clone(), doors: doors.clone() };
+    let source = NodeSource {
+        node: node.clone(),
+        doors: doors.clone(),
+    };
     let http = serve(public, protected, Arc::new(source), &doors)?;
     // Without a console everything else goes on.
     if let Err(why) = open_console(node, &addresses, http.runtime.as_ref()) {
@@ -104,14 +121,23 @@ pub fn start(node: &Arc<Node>, protected: Option<Protected>) -> io::Result<HttpS
     Ok(http)
 }
 
-fn open_console(node: &Arc<Node>, addresses: &[IpAddr], runtime: Option<&tokio::runtime::Runtime>) -> io::Result<()> {
-    let Some(runtime) = runtime.filter(|_| node.cluster.ports.console != 0) else { return Ok(()) };
+fn open_console(
+    node: &Arc<Node>,
+    addresses: &[IpAddr],
+    runtime: Option<&tokio::runtime::Runtime>,
+) -> io::Result<()> {
+    let Some(runtime) = runtime.filter(|_| node.cluster.ports.console != 0) else {
+        return Ok(());
+    };
     let listeners = listen(addresses, node.cluster.ports.console)?;
     let console = console::Console::new(node).map_err(io::Error::other)?;
     let _entered = runtime.enter();
     let routes = console::router(console.clone());
     for listener in listeners {
-        runtime.spawn(watched(listener.local_addr()?, console.serve(listener, &console.tls, &routes)?));
+        runtime.spawn(watched(
+            listener.local_addr()?,
+            console.serve(listener, &console.tls, &routes)?,
+        ));
     }
     runtime.spawn(console.clone().at_virtual_addresses(routes));
     runtime.spawn(console.clone().renew());
@@ -128,7 +154,12 @@ fn listen(addresses: &[IpAddr], port: u16) -> io::Result<Vec<TcpListener>> {
             Ok(listener) => listeners.push(listener),
             // A machine without IPv6 is no fault.
             Err(_) if ip == IpAddr::V6(Ipv6Addr::LOCALHOST) => {}
-            Err(why) => return Err(io::Error::new(why.kind(), format!("cannot answer HTTP on {address}: {why}"))),
+            Err(why) => {
+                return Err(io::Error::new(
+                    why.kind(),
+                    format!("cannot answer HTTP on {address}: {why}"),
+                ));
+            }
         }
     }
     Ok(listeners)
@@ -147,43 +178,78 @@ pub fn serve(
     let runtime = runtime()?;
     let entered = runtime.enter();
     let shared = HttpShared::new(source);
-    let service = |access| router(shared.clone(), access).into_make_service_with_connect_info::<SocketAddr>();
+    let service =
+        |access| router(shared.clone(), access).into_make_service_with_connect_info::<SocketAddr>();
     for listener in public {
         let address = listener.local_addr()?;
-        let server = server(listener, Gate { places: doors.public.clone(), by_answer: true })?;
+        let server = server(
+            listener,
+            Gate {
+                places: doors.public.clone(),
+                by_answer: true,
+            },
+        )?;
         runtime.spawn(watched(address, server.serve(service(Access::Loopback))));
     }
     if let Some((listeners, protected)) = protected {
         for listener in listeners {
             let address = listener.local_addr()?;
-            let tls = RustlsAcceptor::new(protected.config.clone()).handshake_timeout(limits::HANDSHAKE);
-            let server = server(listener, tls.acceptor(Gate { places: doors.protected.clone(), by_answer: false }))?;
-            runtime.spawn(watched(address, server.serve(service(Access::Token(protected.token.clone(), doors.protected.clone())))));
+            let tls =
+                RustlsAcceptor::new(protected.config.clone()).handshake_timeout(limits::HANDSHAKE);
+            let server = server(
+                listener,
+                tls.acceptor(Gate {
+                    places: doors.protected.clone(),
+                    by_answer: false,
+                }),
+            )?;
+            runtime.spawn(watched(
+                address,
+                server.serve(service(Access::Token(
+                    protected.token.clone(),
+                    doors.protected.clone(),
+                ))),
+            ));
         }
         runtime.spawn(renew(protected));
     }
     drop(entered);
-    Ok(HttpServer { runtime: Some(runtime) })
+    Ok(HttpServer {
+        runtime: Some(runtime),
+    })
 }
 
 fn runtime() -> io::Result<tokio::runtime::Runtime> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     // A stranger's request that meets a fault ends alone.
     builder.on_thread_start(fsrepl::panics::contain_thread);
-    builder.worker_threads(1).max_blocking_threads(limits::THREADS).thread_name("http").enable_all().build()
+    builder
+        .worker_threads(1)
+        .max_blocking_threads(limits::THREADS)
+        .thread_name("http")
+        .enable_all()
+        .build()
 }
 
 /// The bounds of one listener.
 fn server<A>(listener: TcpListener, acceptor: A) -> io::Result<Server<SocketAddr, A>> {
     listener.set_nonblocking(true)?;
-    let mut server = axum_server::from_tcp(listener)?.acceptor(acceptor).http1_only();
+    let mut server = axum_server::from_tcp(listener)?
+        .acceptor(acceptor)
+        .http1_only();
     let mut http = server.http_builder().http1();
     // One request a connection: nobody keeps a place between requests.
-    http.keep_alive(false).timer(TokioTimer::new()).header_read_timeout(limits::HEAD_TIME).max_buf_size(limits::HEAD_BYTES);
+    http.keep_alive(false)
+        .timer(TokioTimer::new())
+        .header_read_timeout(limits::HEAD_TIME)
+        .max_buf_size(limits::HEAD_BYTES);
     Ok(server)
 }
 
-async fn watched(address: SocketAddr, serving: impl Future<Output = io::Result<()>> + Send + 'static) {
+async fn watched(
+    address: SocketAddr,
+    serving: impl Future<Output = io::Result<()>> + Send + 'static,
+) {
     match tokio::spawn(serving).await {
         Ok(Ok(())) => {}
         Ok(Err(why)) => tracing::error!(%why, %address, "HTTP is not answered any more"),
@@ -203,7 +269,9 @@ async fn renew(mut protected: Protected) {
         });
         match looked.await {
             Ok(back) => protected = back,
-            Err(why) => return tracing::error!(%why, "certificate, key and token are not looked at any more"),
+            Err(why) => {
+                return tracing::error!(%why, "certificate, key and token are not looked at any more");
+            }
         }
     }
 }
@@ -227,9 +295,17 @@ impl<S> Accept<TcpStream, S> for Gate {
     fn accept(&self, stream: TcpStream, service: S) -> Self::Future {
         // A client that has gone already has no address any more.
         let guarded = stream.peer_addr().and_then(|client| {
-            let place = self.places.take(client.ip(), &stream).ok_or(io::ErrorKind::ConnectionRefused)?;
+            let place = self
+                .places
+                .take(client.ip(), &stream)
+                .ok_or(io::ErrorKind::ConnectionRefused)?;
             stream.set_nodelay(true)?;
-            Ok(Guarded { stream, end: Box::pin(sleep(limits::LIFE)), answered: !self.by_answer, place })
+            Ok(Guarded {
+                stream,
+                end: Box::pin(sleep(limits::LIFE)),
+                answered: !self.by_answer,
+                place,
+            })
         });
         ready(guarded.map(|guarded| (guarded, service)))
     }
@@ -262,18 +338,30 @@ impl Guarded {
 }
 
 impl AsyncRead for Guarded {
-    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         self.alive(context)?.poll_read(context, buffer)
     }
 }
 
 impl AsyncWrite for Guarded {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let written = self.alive(context)?.poll_write(context, bytes);
         self.written(written)
     }
 
-    fn poll_write_vectored(mut self: Pin<&mut Self>, context: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         let written = self.alive(context)?.poll_write_vectored(context, slices);
         self.written(written)
     }
@@ -306,7 +394,8 @@ impl AnswerSource for NodeSource {
     }
 
     fn status(&self) -> Result<Value, String> {
-        operator::here(&self.node, Request::Status { module: None }).map_err(|failure| failure.to_string())
+        operator::here(&self.node, Request::Status { module: None })
+            .map_err(|failure| failure.to_string())
     }
 
     fn figures(&self) -> Figures {
@@ -329,7 +418,10 @@ fn modules(node: &Arc<Node>) -> Vec<ModuleFigures> {
     let held = held.as_deref();
     // At the same time: one that is stuck costs its own patience and nobody else's.
     std::thread::scope(|scope| {
-        let asked: Vec<_> = handles.iter().map(|handle| (handle, ask(scope, node, handle))).collect();
+        let asked: Vec<_> = handles
+            .iter()
+            .map(|handle| (handle, ask(scope, node, handle)))
+            .collect();
         let gathered = asked.into_iter().filter_map(|(handle, answer)| {
             let engine = answer.and_then(|asking| asking.join().ok().flatten());
             module(node, handle, held, engine)
@@ -348,11 +440,20 @@ fn ask<'scope, 'env>(
     if handle.module.kind != ModuleKind::Mirror {
         return None;
     }
-    let question = move || contain(|| operator::engine_status(node, &handle.module, limits::ENGINE)).flatten();
-    std::thread::Builder::new().name("figures".into()).spawn_scoped(scope, question).ok()
+    let question =
+        move || contain(|| operator::engine_status(node, &handle.module, limits::ENGINE)).flatten();
+    std::thread::Builder::new()
+        .name("figures".into())
+        .spawn_scoped(scope, question)
+        .ok()
 }
 
-fn module(node: &Node, handle: &Handle, held: Option<&[Held]>, engine: Option<Status>) -> Option<ModuleFigures> {
+fn module(
+    node: &Node,
+    handle: &Handle,
+    held: Option<&[Held]>,
+    engine: Option<Status>,
+) -> Option<ModuleFigures> {
     let name = &handle.module.name;
     let shown = node.status_store.own(name)?;
     Some(ModuleFigures {
@@ -376,20 +477,46 @@ fn age(since: &str) -> Option<Duration> {
 fn addresses(handle: &Handle, held: &[Held]) -> Vec<AddressFigures> {
     let module = &handle.module;
     let there = |address: &crate::config::VirtualIp| {
-        held.iter().any(|held| held.module == module.name && held.ip == address.address && held.lost.is_none())
+        held.iter().any(|held| {
+            held.module == module.name && held.ip == address.address && held.lost.is_none()
+        })
     };
-    let one = |address: &crate::config::VirtualIp| AddressFigures { address: address.address.to_string(), held: there(address) };
+    let one = |address: &crate::config::VirtualIp| AddressFigures {
+        address: address.address.to_string(),
+        held: there(address),
+    };
     // Where a script has moved an address to is not seen on any interface.
-    module.virtual_ips.iter().filter(|address| address.script.is_none()).map(one).collect()
+    module
+        .virtual_ips
+        .iter()
+        .filter(|address| address.script.is_none())
+        .map(one)
+        .collect()
 }
 
 fn peers(node: &Node) -> Vec<PeerFigures> {
-    let Some(beats) = node.beats.get() else { return Vec::new() };
-    let others = node.cluster.nodes.iter().filter(|member| member.id != node.me);
+    let Some(beats) = node.beats.get() else {
+        return Vec::new();
+    };
+    let others = node
+        .cluster
+        .nodes
+        .iter()
+        .filter(|member| member.id != node.me);
     let peer = |member: &crate::config::NodeConfig| {
         let links = beats.links(member.id);
-        let networks = links.iter().map(|link| (link.network, link.state, link.silence)).collect();
-        PeerFigures { name: member.name.clone(), presence: beats.presence(member.id), networks }
+        let networks = links
+            .iter()
+            .map(|link| (link.network, link.state, link.silence))
+            .collect();
+        PeerFigures {
+            name: member.name.clone(),
+            presence: beats.presence(member.id),
+            networks,
+        }
     };
-    others.map(peer).filter(|peer| peer.presence != Presence::Unknown || !peer.networks.is_empty()).collect()
+    others
+        .map(peer)
+        .filter(|peer| peer.presence != Presence::Unknown || !peer.networks.is_empty())
+        .collect()
 }

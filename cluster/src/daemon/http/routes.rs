@@ -49,14 +49,19 @@ pub struct HttpShared {
 impl HttpShared {
     /// Of a source.
     pub fn new(source: Arc<dyn AnswerSource>) -> HttpShared {
-        HttpShared { source, asking: Arc::new(Semaphore::new(limits::ASKING)) }
+        HttpShared {
+            source,
+            asking: Arc::new(Semaphore::new(limits::ASKING)),
+        }
     }
 }
 
 /// The routes of one port.
 pub fn router(shared: HttpShared, access: Access) -> Router {
-    let private =
-        Router::new().route("/metrics", get(figures)).route("/api/v1/status", get(status)).layer(from_fn_with_state(access, admit));
+    let private = Router::new()
+        .route("/metrics", get(figures))
+        .route("/api/v1/status", get(status))
+        .layer(from_fn_with_state(access, admit));
     Router::new()
         .route("/health/{module}", asked_by_any())
         .route("/var/modules/{module}/ready.txt", asked_by_any())
@@ -70,29 +75,48 @@ fn asked_by_any() -> MethodRouter<HttpShared> {
     get(health).options(|shared, module| async { health(shared, module).await.status() })
 }
 
-const TEXT: (HeaderName, HeaderValue) = (header::CONTENT_TYPE, HeaderValue::from_static("text/plain"));
-const FRESH: (HeaderName, HeaderValue) = (header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+const TEXT: (HeaderName, HeaderValue) =
+    (header::CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+const FRESH: (HeaderName, HeaderValue) =
+    (header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
 
 fn plain(status: StatusCode, body: &'static str) -> Response {
     (status, [TEXT, FRESH], body).into_response()
 }
 
 async fn health(State(shared): State<HttpShared>, Path(module): Path<String>) -> Response {
-    if shared.source.serves(&module) { plain(StatusCode::OK, "OK") } else { plain(StatusCode::NOT_FOUND, "NOT FOUND") }
+    if shared.source.serves(&module) {
+        plain(StatusCode::OK, "OK")
+    } else {
+        plain(StatusCode::NOT_FOUND, "NOT FOUND")
+    }
 }
 
-async fn admit(State(access): State<Access>, ConnectInfo(from): ConnectInfo<SocketAddr>, request: Request, next: Next) -> Response {
+async fn admit(
+    State(access): State<Access>,
+    ConnectInfo(from): ConnectInfo<SocketAddr>,
+    request: Request,
+    next: Next,
+) -> Response {
     match access {
         Access::Loopback if from.ip().to_canonical().is_loopback() => next.run(request).await,
-        Access::Loopback => plain(StatusCode::FORBIDDEN, "answered to this machine only; others use [http] tls_port with a token\n"),
+        Access::Loopback => plain(
+            StatusCode::FORBIDDEN,
+            "answered to this machine only; others use [http] tls_port with a token\n",
+        ),
         Access::Token(token, places) => {
             let told = request.headers().get(header::AUTHORIZATION);
             if told.is_some_and(|told| token.read().fits(told.as_bytes())) {
                 places.know([from.ip()]);
                 return next.run(request).await;
             }
-            let mut refusal = plain(StatusCode::UNAUTHORIZED, "send `Authorization: Bearer` with the token of [http] token_file\n");
-            refusal.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+            let mut refusal = plain(
+                StatusCode::UNAUTHORIZED,
+                "send `Authorization: Bearer` with the token of [http] token_file\n",
+            );
+            refusal
+                .headers_mut()
+                .insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
             refusal
         }
     }
@@ -108,7 +132,11 @@ async fn figures(State(shared): State<HttpShared>) -> Response {
 
 async fn status(State(shared): State<HttpShared>) -> Response {
     match asked(&shared, AnswerSource::status).await {
-        Ok(Ok(value)) => ([(header::CONTENT_TYPE, "application/json")], value.to_string()).into_response(),
+        Ok(Ok(value)) => (
+            [(header::CONTENT_TYPE, "application/json")],
+            value.to_string(),
+        )
+            .into_response(),
         Ok(Err(why)) => failed(&why),
         Err(refusal) => refusal,
     }
@@ -116,11 +144,17 @@ async fn status(State(shared): State<HttpShared>) -> Response {
 
 fn failed(why: &str) -> Response {
     tracing::error!(why, "a request over HTTP failed");
-    plain(StatusCode::INTERNAL_SERVER_ERROR, "failed; the daemon's log says why\n")
+    plain(
+        StatusCode::INTERNAL_SERVER_ERROR,
+        "failed; the daemon's log says why\n",
+    )
 }
 
 /// Asks in a thread of its own. A question that is stuck keeps its turn, so that no more threads than turns can be stuck.
-async fn asked<T: Send + 'static>(shared: &HttpShared, ask: impl FnOnce(&dyn AnswerSource) -> T + Send + 'static) -> Result<T, Response> {
+async fn asked<T: Send + 'static>(
+    shared: &HttpShared,
+    ask: impl FnOnce(&dyn AnswerSource) -> T + Send + 'static,
+) -> Result<T, Response> {
     let shared = shared.clone();
     let work = async move {
         let turn = shared.asking.clone().acquire_owned().await.ok()?;
@@ -133,5 +167,9 @@ async fn asked<T: Send + 'static>(shared: &HttpShared, ask: impl FnOnce(&dyn Ans
         tokio::task::spawn_blocking(asking).await.ok()
     };
     let refusal = || plain(StatusCode::SERVICE_UNAVAILABLE, "busy; ask again\n");
-    tokio::time::timeout(limits::ANSWER, work).await.ok().flatten().ok_or_else(refusal)
+    tokio::time::timeout(limits::ANSWER, work)
+        .await
+        .ok()
+        .flatten()
+        .ok_or_else(refusal)
 }

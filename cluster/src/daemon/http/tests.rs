@@ -32,7 +32,11 @@ impl AnswerSource for Set {
     }
 
     fn figures(&self) -> Figures {
-        Figures { version: "1.2.3".into(), node: "node1".into(), ..Figures::default() }
+        Figures {
+            version: "1.2.3".into(),
+            node: "node1".into(),
+            ..Figures::default()
+        }
     }
 }
 
@@ -56,7 +60,11 @@ fn public_on(ip: &str, doors: &Doors) -> (HttpServer, Arc<Set>, SocketAddr) {
     let listener = TcpListener::bind((ip, 0)).unwrap();
     let address = listener.local_addr().unwrap();
     let source = Arc::new(Set::default());
-    (serve(vec![listener], None, source.clone(), doors).unwrap(), source, address)
+    (
+        serve(vec![listener], None, source.clone(), doors).unwrap(),
+        source,
+        address,
+    )
 }
 
 fn connect(to: SocketAddr) -> TcpStream {

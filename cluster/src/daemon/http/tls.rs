@@ -27,7 +27,12 @@ impl Token {
     pub fn parse(text: &str) -> Result<Token, String> {
         let token = text.trim();
         if !(limits::TOKEN_LEAST..=limits::TOKEN_MOST).contains(&token.len()) {
-            return Err(format!("{} characters; it takes {} to {}", token.len(), limits::TOKEN_LEAST, limits::TOKEN_MOST));
+            return Err(format!(
+                "{} characters; it takes {} to {}",
+                token.len(),
+                limits::TOKEN_LEAST,
+                limits::TOKEN_MOST
+            ));
         }
         if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err("blanks or characters other than ASCII in the token".into());
@@ -38,7 +43,9 @@ impl Token {
     /// Whether it is what an `Authorization` header carries. How long that takes says nothing of the token: digests are
     /// compared, in constant time.
     pub fn fits(&self, authorization: &[u8]) -> bool {
-        let Some((scheme, token)) = authorization.split_at_checked(b"Bearer ".len()) else { return false };
+        let Some((scheme, token)) = authorization.split_at_checked(b"Bearer ".len()) else {
+            return false;
+        };
         scheme.eq_ignore_ascii_case(b"Bearer ") && blake3::hash(token) == self.0
     }
 }
@@ -60,8 +67,14 @@ pub struct Protected {
 type Stamp = Option<(u64, u64, i64, i64)>;
 
 fn stamp(settings: &Tls) -> Vec<Stamp> {
-    let of = |path: &Path| std::fs::metadata(path).ok().map(|data| (data.ino(), data.len(), data.mtime(), data.mtime_nsec()));
-    [&settings.certificate, &settings.key, &settings.token_file].map(|path| of(path)).to_vec()
+    let of = |path: &Path| {
+        std::fs::metadata(path)
+            .ok()
+            .map(|data| (data.ino(), data.len(), data.mtime(), data.mtime_nsec()))
+    };
+    [&settings.certificate, &settings.key, &settings.token_file]
+        .map(|path| of(path))
+        .to_vec()
 }
 
 impl Protected {
@@ -76,8 +89,16 @@ impl Protected {
     fn load(settings: &Tls) -> Result<Protected, Failure> {
         let stamp = stamp(settings);
         let (config, token) = (server(settings)?, token(&settings.token_file)?);
-        let (config, token) = (RustlsConfig::from_config(Arc::new(config)), Arc::new(RwLock::new(token)));
-        Ok(Protected { settings: settings.clone(), stamp, config, token })
+        let (config, token) = (
+            RustlsConfig::from_config(Arc::new(config)),
+            Arc::new(RwLock::new(token)),
+        );
+        Ok(Protected {
+            settings: settings.clone(),
+            stamp,
+            config,
+            token,
+        })
     }
 
     /// Where it listens.
@@ -98,13 +119,20 @@ impl Protected {
                 *self.token.write() = token;
                 tracing::info!("certificate, key and token of the HTTP server were read again");
             }
-            (Err(failure), _) | (_, Err(failure)) => tracing::error!(%failure, "certificate, key and token stay as they were"),
+            (Err(failure), _) | (_, Err(failure)) => {
+                tracing::error!(%failure, "certificate, key and token stay as they were")
+            }
         }
     }
 }
 
 fn failure(path: &Path, why: impl std::fmt::Display, cure: &str) -> Failure {
-    Failure::new(FailureKind::Usage, format!("cannot answer HTTP with TLS, because of {}", path.display()), why.to_string(), cure)
+    Failure::new(
+        FailureKind::Usage,
+        format!("cannot answer HTTP with TLS, because of {}", path.display()),
+        why.to_string(),
+        cure,
+    )
 }
 
 fn read(path: &Path, cure: &str) -> Result<Vec<u8>, Failure> {
@@ -115,10 +143,20 @@ fn read(path: &Path, cure: &str) -> Result<Vec<u8>, Failure> {
 }
 
 fn token(path: &Path) -> Result<Token, Failure> {
-    let cure = "put a long random word into it (`openssl rand -hex 32`), for root alone (chmod 600)";
-    let mode = std::fs::metadata(path).map_err(|why| failure(path, why, cure))?.mode();
+    let cure =
+        "put a long random word into it (`openssl rand -hex 32`), for root alone (chmod 600)";
+    let mode = std::fs::metadata(path)
+        .map_err(|why| failure(path, why, cure))?
+        .mode();
     if mode & 0o007 != 0 {
-        return Err(failure(path, format!("everybody on this machine may use it (mode {:04o})", mode & 0o7777), cure));
+        return Err(failure(
+            path,
+            format!(
+                "everybody on this machine may use it (mode {:04o})",
+                mode & 0o7777
+            ),
+            cure,
+        ));
     }
     let text = String::from_utf8(read(path, cure)?).map_err(|why| failure(path, why, cure))?;
     Token::parse(&text).map_err(|why| failure(path, why, cure))
@@ -127,19 +165,41 @@ fn token(path: &Path) -> Result<Token, Failure> {
 fn server(settings: &Tls) -> Result<ServerConfig, Failure> {
     let cure = "name a file with the certificate and those that vouch for it, in PEM";
     let bytes = read(&settings.certificate, cure)?;
-    let chain: Result<Vec<CertificateDer<'static>>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
+    let chain: Result<Vec<CertificateDer<'static>>, _> =
+        CertificateDer::pem_slice_iter(&bytes).collect();
     let chain = chain.map_err(|why| failure(&settings.certificate, why, cure))?;
     if chain.is_empty() {
-        return Err(failure(&settings.certificate, "there is no certificate in it", cure));
+        return Err(failure(
+            &settings.certificate,
+            "there is no certificate in it",
+            cure,
+        ));
     }
     let cure = "name a file with the certificate's private key, in PEM, without a passphrase";
-    let key = PrivateKeyDer::from_pem_slice(&read(&settings.key, cure)?).map_err(|why| failure(&settings.key, why, cure))?;
+    let key = PrivateKeyDer::from_pem_slice(&read(&settings.key, cure)?)
+        .map_err(|why| failure(&settings.key, why, cure))?;
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|why| failure(&settings.certificate, why, "use another build of understudy"))?;
-    let cure = format!("use the key that belongs to {}", settings.certificate.display());
+    let builder =
+        ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let builder = builder.map_err(|why| {
+        failure(
+            &settings.certificate,
+            why,
+            "use another build of understudy",
+        )
+    })?;
+    let cure = format!(
+        "use the key that belongs to {}",
+        settings.certificate.display()
+    );
     let config = builder.with_no_client_auth().with_single_cert(chain, key);
-    let mut config = config.map_err(|why| failure(&settings.key, format!("key and certificate do not go together: {why}"), &cure))?;
+    let mut config = config.map_err(|why| {
+        failure(
+            &settings.key,
+            format!("key and certificate do not go together: {why}"),
+            &cure,
+        )
+    })?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(config)
 }
@@ -153,16 +213,28 @@ mod tests {
         let token = Token::parse("0123456789abcdef\n").unwrap();
         assert!(token.fits(b"Bearer 0123456789abcdef"));
         assert!(token.fits(b"bearer 0123456789abcdef"));
-        for other in
-            ["", "Bearer", "Bearer ", "Bearer 0123456789abcde", "Bearer 0123456789abcdef ", "Basic 0123456789abcdef", "0123456789abcdef"]
-        {
+        for other in [
+            "",
+            "Bearer",
+            "Bearer ",
+            "Bearer 0123456789abcde",
+            "Bearer 0123456789abcdef ",
+            "Basic 0123456789abcdef",
+            "0123456789abcdef",
+        ] {
             assert!(!token.fits(other.as_bytes()), "{other}");
         }
     }
 
     #[test]
     fn tokens_that_can_be_guessed_or_never_sent_are_refused() {
-        for bad in ["", "short", "sixteen letters and blanks", "0123456789abcdeä", &"x".repeat(limits::TOKEN_MOST + 1)] {
+        for bad in [
+            "",
+            "short",
+            "sixteen letters and blanks",
+            "0123456789abcdeä",
+            &"x".repeat(limits::TOKEN_MOST + 1),
+        ] {
             assert!(Token::parse(bad).is_err(), "{bad}");
         }
     }

@@ -52,10 +52,18 @@ struct Directory {
 
 impl Disk {
     pub fn new(node: &Node, module: &Module) -> Disk {
-        let directory =
-            |(path, engine): (&crate::config::Replicate, String)| Directory { path: path.directory.clone(), engine, identity: None };
+        let directory = |(path, engine): (&crate::config::Replicate, String)| Directory {
+            path: path.directory.clone(),
+            engine,
+            identity: None,
+        };
         Disk {
-            directories: module.replicate.iter().zip(module.engines()).map(directory).collect(),
+            directories: module
+                .replicate
+                .iter()
+                .zip(module.engines())
+                .map(directory)
+                .collect(),
             state: node.home.state.clone(),
             run: node.home.run.clone(),
             module: module.name.clone(),
@@ -73,35 +81,57 @@ impl Disk {
 
     /// For the decisions: all directories as one.
     pub fn replica(&self) -> Replica {
-        let all: Vec<Replica> = self.directories.iter().map(|directory| self.of(directory.identity.as_ref())).collect();
+        let all: Vec<Replica> = self
+            .directories
+            .iter()
+            .map(|directory| self.of(directory.identity.as_ref()))
+            .collect();
         together(&all)
     }
 
     /// The same with what else the controller goes by.
     pub fn stored(&self) -> Stored {
-        Stored { replica: self.replica(), exists: self.is_replica(), session: self.session() }
+        Stored {
+            replica: self.replica(),
+            exists: self.is_replica(),
+            session: self.session(),
+        }
     }
 
     fn of(&self, identity: Option<&Identity>) -> Replica {
-        identity.map_or_else(Replica::default, |identity| Replica::of(identity, &self.boot, self.durable))
+        identity.map_or_else(Replica::default, |identity| {
+            Replica::of(identity, &self.boot, self.durable)
+        })
     }
 
     /// The set that the module is; none before the first copy, and where a directory of several cannot be read.
     pub fn set(&self) -> Option<Uuid> {
-        let [first, others @ ..] = self.directories.as_slice() else { return None };
+        let [first, others @ ..] = self.directories.as_slice() else {
+            return None;
+        };
         let known = others.is_empty() || self.fault.is_none();
-        first.identity.as_ref().filter(|_| known).map(|identity| identity.set)
+        first
+            .identity
+            .as_ref()
+            .filter(|_| known)
+            .map(|identity| identity.set)
     }
 
     /// There is a replica in one of its directories.
     pub fn is_replica(&self) -> bool {
-        self.directories.iter().any(|directory| directory.identity.is_some())
+        self.directories
+            .iter()
+            .any(|directory| directory.identity.is_some())
     }
 
     /// What a directory holds that is no copy of this module's is given up for the peer's. Where others are copies, this one was
     /// added: then it has to be empty, or the operator's word counts.
     pub fn may_discard(&self, place: usize) -> bool {
-        match self.directories.get(place).map(|directory| &directory.identity) {
+        match self
+            .directories
+            .get(place)
+            .map(|directory| &directory.identity)
+        {
             Some(Some(identity)) => identity.current.is_nil(),
             _ => !self.is_replica(),
         }
@@ -109,11 +139,18 @@ impl Disk {
 
     /// What a directory missed of the others' history: it has to know those generations as past when all begin a new one.
     pub fn missed(&self, place: usize) -> Vec<Generation> {
-        let own = self.of(self.directories.get(place).and_then(|directory| directory.identity.as_ref()));
+        let own = self.of(self
+            .directories
+            .get(place)
+            .and_then(|directory| directory.identity.as_ref()));
         if own.current.is_none() {
             return Vec::new();
         }
-        self.replica().lineage().into_iter().filter(|generation| !own.knows(*generation)).collect()
+        self.replica()
+            .lineage()
+            .into_iter()
+            .filter(|generation| !own.knows(*generation))
+            .collect()
     }
 
     /// Takes in what the engines say. True: it is news.
@@ -130,10 +167,17 @@ impl Disk {
 
     /// The sessions of all directories as one; none: not all have one.
     pub fn session(&self) -> Option<Session> {
-        let all: Option<Vec<&Identity>> = self.directories.iter().map(|directory| directory.identity.as_ref()).collect();
+        let all: Option<Vec<&Identity>> = self
+            .directories
+            .iter()
+            .map(|directory| directory.identity.as_ref())
+            .collect();
         let all = all?;
         let first = all.first()?;
-        Some((first.current, session_of(all.iter().map(|identity| identity.session))))
+        Some((
+            first.current,
+            session_of(all.iter().map(|identity| identity.session)),
+        ))
     }
 
     /// Reads it where no engine runs.
@@ -159,8 +203,16 @@ impl Disk {
     pub fn put_back(&mut self, dry_run: bool) -> Result<Option<Restored>, Failure> {
         let [directory] = self.directories.as_mut_slice() else {
             // One may have ended its resync, and dropped what it had kept, while another had not.
-            let (why, cure) = ("it has several directories, whose states of one moment are not kept", "let the resync end");
-            return Err(Failure::new(FailureKind::Refused, "cannot put the last consistent state back", why, cure));
+            let (why, cure) = (
+                "it has several directories, whose states of one moment are not kept",
+                "let the resync end",
+            );
+            return Err(Failure::new(
+                FailureKind::Refused,
+                "cannot put the last consistent state back",
+                why,
+                cure,
+            ));
         };
         let mut offline = Offline::open(&directory.path, &self.state)?;
         let done = offline.put_back(dry_run);
@@ -171,7 +223,11 @@ impl Disk {
     /// While nothing runs on it, others can read the directory and not change it: what they changed would be missing on the
     /// other node. A directory that is no replica yet is nobody's business.
     pub fn guard(&self) {
-        for directory in self.directories.iter().filter(|directory| directory.identity.is_some()) {
+        for directory in self
+            .directories
+            .iter()
+            .filter(|directory| directory.identity.is_some())
+        {
             if mount::is_covered(&directory.path) {
                 continue;
             }
@@ -191,36 +247,88 @@ impl Disk {
     }
 
     /// Moves the right, in the session that it was meant for and in no other.
-    pub fn record_right(&mut self, right: Right, (generation, session): Session, engine_runs: bool, app_runs: bool) -> Result<(), Failure> {
+    pub fn record_right(
+        &mut self,
+        right: Right,
+        (generation, session): Session,
+        engine_runs: bool,
+        app_runs: bool,
+    ) -> Result<(), Failure> {
         if let [only] = self.directories.as_mut_slice() {
-            let places = Places { run: &self.run, state: &self.state };
-            return only.record(&places, &Change::Right { right, generation, session }, engine_runs, app_runs);
+            let places = Places {
+                run: &self.run,
+                state: &self.state,
+            };
+            return only.record(
+                &places,
+                &Change::Right {
+                    right,
+                    generation,
+                    session,
+                },
+                engine_runs,
+                app_runs,
+            );
         }
         if self.session() != Some((generation, session)) {
             let why = "it was meant for another session or generation";
-            return Err(Failure::new(FailureKind::Refused, "cannot record a change", why, ""));
+            return Err(Failure::new(
+                FailureKind::Refused,
+                "cannot record a change",
+                why,
+                "",
+            ));
         }
         self.each(engine_runs, app_runs, |identity| {
-            identity.map(|identity| Change::Right { right, generation: identity.current, session: identity.session })
+            identity.map(|identity| Change::Right {
+                right,
+                generation: identity.current,
+                session: identity.session,
+            })
         })
     }
 
     /// The peer goes on as `next`, unless something here has begun that this did not see yet.
-    pub fn yield_to(&mut self, next: Generation, engine_runs: bool, app_runs: bool) -> Result<(), Failure> {
-        self.each(engine_runs, app_runs, |identity| identity.map(|identity| Change::YieldTo { next, from: identity.current }))
+    pub fn yield_to(
+        &mut self,
+        next: Generation,
+        engine_runs: bool,
+        app_runs: bool,
+    ) -> Result<(), Failure> {
+        self.each(engine_runs, app_runs, |identity| {
+            identity.map(|identity| Change::YieldTo {
+                next,
+                from: identity.current,
+            })
+        })
     }
 
     /// Records a change, on disk when this returns: by the engines if they run, else here. Not here while the application runs:
     /// that would take off what a dead engine left over the directory, and the application would go on beneath it.
-    pub fn record(&mut self, change: &Change, engine_runs: bool, app_runs: bool) -> Result<(), Failure> {
+    pub fn record(
+        &mut self,
+        change: &Change,
+        engine_runs: bool,
+        app_runs: bool,
+    ) -> Result<(), Failure> {
         let several = self.directories.len() > 1;
         // Of several, one that was added is no replica yet: nothing can be recorded of it.
-        self.each(engine_runs, app_runs, |identity| (identity.is_some() || !several).then(|| change.clone()))
+        self.each(engine_runs, app_runs, |identity| {
+            (identity.is_some() || !several).then(|| change.clone())
+        })
     }
 
     /// In every directory, whatever happens in another one; the first failure.
-    fn each(&mut self, engine_runs: bool, app_runs: bool, change: impl Fn(Option<&Identity>) -> Option<Change>) -> Result<(), Failure> {
-        let places = Places { run: &self.run, state: &self.state };
+    fn each(
+        &mut self,
+        engine_runs: bool,
+        app_runs: bool,
+        change: impl Fn(Option<&Identity>) -> Option<Change>,
+    ) -> Result<(), Failure> {
+        let places = Places {
+            run: &self.run,
+            state: &self.state,
+        };
         let mut outcome = Ok(());
         for directory in &mut self.directories {
             if let Some(change) = change(directory.identity.as_ref()) {
@@ -235,7 +343,9 @@ impl Disk {
 /// One number for the sessions of all directories; that of the only one as it is.
 fn session_of(sessions: impl Iterator<Item = u64>) -> u64 {
     // FNV: that two groups of small counters meet is as good as impossible.
-    sessions.fold(0, |sum, session| sum.wrapping_mul(0x0000_0100_0000_01b3) ^ session)
+    sessions.fold(0, |sum, session| {
+        sum.wrapping_mul(0x0000_0100_0000_01b3) ^ session
+    })
 }
 
 struct Places<'a> {
@@ -244,12 +354,22 @@ struct Places<'a> {
 }
 
 impl Directory {
-    fn record(&mut self, places: &Places<'_>, change: &Change, engine_runs: bool, app_runs: bool) -> Result<(), Failure> {
+    fn record(
+        &mut self,
+        places: &Places<'_>,
+        change: &Change,
+        engine_runs: bool,
+        app_runs: bool,
+    ) -> Result<(), Failure> {
         if engine_runs {
             match engine::record(places.run, &self.engine, change) {
                 // The engine's next news say what it is now; until then this is known.
                 Ok(()) => {
-                    if let Some(identity) = self.identity.as_mut().filter(|identity| change.fits(identity)) {
+                    if let Some(identity) = self
+                        .identity
+                        .as_mut()
+                        .filter(|identity| change.fits(identity))
+                    {
                         change.apply(identity);
                     }
                     return Ok(());
@@ -260,7 +380,12 @@ impl Directory {
         }
         if app_runs {
             let why = "the application still runs on the directory of an engine that is gone";
-            return Err(Failure::new(FailureKind::Refused, "cannot record a change", why, "it is being stopped"));
+            return Err(Failure::new(
+                FailureKind::Refused,
+                "cannot record a change",
+                why,
+                "it is being stopped",
+            ));
         }
         let mut offline = Offline::open(&self.path, places.state)?;
         self.identity = Some(offline.change(change)?.clone());
@@ -289,8 +414,14 @@ struct Release {
 impl Mirror {
     /// Tells a primary's engine to end, and sees to it that nobody keeps it from that. Returns at once.
     pub(super) fn leave_directories(&self, engine: &Group) {
-        let directories = self.module.replicate.iter().map(|replicate| replicate.directory.clone());
-        let mounted = directories.filter_map(|directory| replica_on(&directory).map(|device| (directory, device))).collect();
+        let directories = self
+            .module
+            .replicate
+            .iter()
+            .map(|replicate| replicate.directory.clone());
+        let mounted = directories
+            .filter_map(|directory| replica_on(&directory).map(|device| (directory, device)))
+            .collect();
         engine.terminate();
         let release = Release {
             engine: engine.clone(),
@@ -299,7 +430,10 @@ impl Mirror {
             status_store: self.status_store.clone(),
             module: self.module.name.clone(),
         };
-        if let Err(why) = std::thread::Builder::new().name("release".into()).spawn(move || release.run()) {
+        if let Err(why) = std::thread::Builder::new()
+            .name("release".into())
+            .spawn(move || release.run())
+        {
             tracing::error!(module = self.module.name, %why, "nobody looks who still uses the directories");
         }
     }
@@ -322,16 +456,25 @@ impl Release {
             }
             for user in users {
                 // It may have ended since.
-                let Some(process) = ProcessIdentity::of(user.pid) else { continue };
+                let Some(process) = ProcessIdentity::of(user.pid) else {
+                    continue;
+                };
                 match asked.iter().find(|(known, _)| *known == process) {
                     None => {
-                        let text = format!("{user} still uses what the module replicates: it is asked to end, and killed after {ASKED:?}");
-                        self.status_store.note(&self.module, &text, "directory_in_use");
+                        let text = format!(
+                            "{user} still uses what the module replicates: it is asked to end, and killed after {ASKED:?}"
+                        );
+                        self.status_store
+                            .note(&self.module, &text, "directory_in_use");
                         // An interactive shell heeds only the second, and what was stopped heeds neither before the third.
-                        [Signal::TERM, Signal::HUP, Signal::CONT].into_iter().for_each(|signal| signal_one(process, signal));
+                        [Signal::TERM, Signal::HUP, Signal::CONT]
+                            .into_iter()
+                            .for_each(|signal| signal_one(process, signal));
                         asked.push((process, Instant::now()));
                     }
-                    Some((_, since)) if since.elapsed() >= ASKED => signal_one(process, Signal::KILL),
+                    Some((_, since)) if since.elapsed() >= ASKED => {
+                        signal_one(process, Signal::KILL)
+                    }
                     Some(_) => {}
                 }
             }
@@ -340,13 +483,19 @@ impl Release {
 
     fn users(&self) -> Vec<Holder> {
         let spared = self.spared.lock().clone();
-        let all = self.mounted.iter().flat_map(|(directory, device)| users_of(device, directory));
+        let all = self
+            .mounted
+            .iter()
+            .flat_map(|(directory, device)| users_of(device, directory));
         all.filter(|user| may_be_ended(user.pid, &spared)).collect()
     }
 
     /// Where nothing is in use any more, the engine is busy with the last writes, and takes as long as they take.
     fn cut_off(&self, users: &[Holder]) {
-        let held = self.mounted.iter().any(|(directory, device)| replica_on(directory).as_ref() == Some(device));
+        let held = self
+            .mounted
+            .iter()
+            .any(|(directory, device)| replica_on(directory).as_ref() == Some(device));
         if !held && users.is_empty() {
             return;
         }
@@ -355,8 +504,11 @@ impl Release {
         } else {
             fsrepl::node::holders::describe(users)
         };
-        let text = format!("what the module replicates is still used by {who}: it is cut off, and gets errors from now on");
-        self.status_store.note(&self.module, &text, "directory_cut_off");
+        let text = format!(
+            "what the module replicates is still used by {who}: it is cut off, and gets errors from now on"
+        );
+        self.status_store
+            .note(&self.module, &text, "directory_cut_off");
         // Told again, an engine waits for nobody.
         self.engine.terminate();
     }
@@ -374,7 +526,13 @@ mod tests {
     #[test]
     fn sessions_of_several_directories_are_one_number() {
         assert_eq!(session_of([7].into_iter()), 7);
-        assert_ne!(session_of([1, 2].into_iter()), session_of([2, 1].into_iter()));
-        assert_ne!(session_of([1, 2].into_iter()), session_of([1, 3].into_iter()));
+        assert_ne!(
+            session_of([1, 2].into_iter()),
+            session_of([2, 1].into_iter())
+        );
+        assert_ne!(
+            session_of([1, 2].into_iter()),
+            session_of([1, 3].into_iter())
+        );
     }
 }

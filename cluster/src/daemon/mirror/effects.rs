@@ -35,33 +35,54 @@ impl Mirror {
             Effect::Tell(step, serves) => self.tell(&step, serves),
             Effect::Follow(keeping) => {
                 // What never was a replica is given up for the peer's: the operator named the good side.
-                let role = |mirror: &Mirror, place| RoleSpec::Secondary { discard: keeping || mirror.disk.may_discard(place) };
+                let role = |mirror: &Mirror, place| RoleSpec::Secondary {
+                    discard: keeping || mirror.disk.may_discard(place),
+                };
                 inputs.extend(self.start_engine(role).err().map(Mirror::not_started));
             }
-            Effect::Promote(promotion) => inputs.extend(self.promote(promotion).err().map(Mirror::not_started)),
-            Effect::EndEngine => self.engine.iter().for_each(|(_, engine)| engine.terminate()),
+            Effect::Promote(promotion) => {
+                inputs.extend(self.promote(promotion).err().map(Mirror::not_started))
+            }
+            Effect::EndEngine => self
+                .engine
+                .iter()
+                .for_each(|(_, engine)| engine.terminate()),
             Effect::StopEngine => {
                 self.stop_engine();
                 inputs.push_back(Input::Stored(self.disk.stored()));
             }
             Effect::Seal => self.seal(inputs),
             Effect::KillEngine => {
-                tracing::error!(module = self.module.name, "the engine has failed and is ended");
+                tracing::error!(
+                    module = self.module.name,
+                    "the engine has failed and is ended"
+                );
                 self.engine.iter().for_each(|(_, engine)| engine.kill());
             }
             Effect::FenceEngine => self.fence_engine(),
             Effect::Dial => self.dial(),
             Effect::Ask(party, late) => self.ask(party, late, inputs),
             Effect::StopAsking => self.asking = None,
-            Effect::GiveWay(next, answer) => match self.disk.yield_to(next, self.engine.is_some(), self.app.is_running()) {
-                Ok(()) => {
-                    tracing::info!(module = self.module.name, %next, "gave way: the other node may go on without this one");
-                    inputs.extend([Input::Stored(self.disk.stored()), Input::GaveWay(answer)]);
+            Effect::GiveWay(next, answer) => {
+                match self
+                    .disk
+                    .yield_to(next, self.engine.is_some(), self.app.is_running())
+                {
+                    Ok(()) => {
+                        tracing::info!(module = self.module.name, %next, "gave way: the other node may go on without this one");
+                        inputs.extend([Input::Stored(self.disk.stored()), Input::GaveWay(answer)]);
+                    }
+                    Err(failure) => {
+                        tracing::warn!(module = self.module.name, %failure, "consent cannot be recorded, so it is not given")
+                    }
                 }
-                Err(failure) => tracing::warn!(module = self.module.name, %failure, "consent cannot be recorded, so it is not given"),
-            },
+            }
             Effect::Answer(answer) => {
-                tracing::info!(module = self.module.name, ?answer, "the other node wants to go on without this one");
+                tracing::info!(
+                    module = self.module.name,
+                    ?answer,
+                    "the other node wants to go on without this one"
+                );
                 // Whoever asked may have given up.
                 if let Some(asker) = self.answering.take() {
                     let _ = asker.send(Some(answer));
@@ -69,10 +90,16 @@ impl Mirror {
             }
             Effect::Record(change) => self.record(&change, inputs),
             Effect::MoveRight(right, session, then) => {
-                match self.disk.record_right(right, session, self.engine.is_some(), self.app.is_running()) {
+                match self.disk.record_right(
+                    right,
+                    session,
+                    self.engine.is_some(),
+                    self.app.is_running(),
+                ) {
                     Ok(()) => {
                         inputs.push_back(Input::Stored(self.disk.stored()));
-                        then.into_iter().for_each(|effect| self.perform(effect, inputs));
+                        then.into_iter()
+                            .for_each(|effect| self.perform(effect, inputs));
                     }
                     Err(failure) => {
                         tracing::debug!(module = self.module.name, %failure, "a right was not recorded");
@@ -90,7 +117,11 @@ impl Mirror {
             Effect::TellWitness(request) => self.tell_witness(request),
             Effect::AddAddresses(purpose) => {
                 if let Err(why) = self.acquire(purpose.into()) {
-                    self.status_store.note(&self.module.name, &format!("the virtual address cannot be taken: {why}"), "address_failed");
+                    self.status_store.note(
+                        &self.module.name,
+                        &format!("the virtual address cannot be taken: {why}"),
+                        "address_failed",
+                    );
                     inputs.push_back(Input::AddressesFailed(why));
                 }
             }
@@ -109,7 +140,12 @@ impl Mirror {
     }
 
     fn promote(&mut self, promotion: Promotion) -> Result<(), String> {
-        let Promotion { generation, superseded, accepted, fence } = promotion;
+        let Promotion {
+            generation,
+            superseded,
+            accepted,
+            fence,
+        } = promotion;
         let generation = generation.unwrap_or_else(Uuid::new_v4);
         if accepted {
             self.overrule_witness(generation);
@@ -118,16 +154,33 @@ impl Mirror {
             return Err("the other node could not be fenced".into());
         }
         let missing = self.module.replicate.iter().find_map(|replicate| {
-            let missing = replicate.require.iter().find(|path| !replicate.directory.join(path).exists())?;
-            Some(format!("{} is missing in {}: is its disk mounted?", missing.display(), replicate.directory.display()))
+            let missing = replicate
+                .require
+                .iter()
+                .find(|path| !replicate.directory.join(path).exists())?;
+            Some(format!(
+                "{} is missing in {}: is its disk mounted?",
+                missing.display(),
+                replicate.directory.display()
+            ))
         });
         if let Some(missing) = missing {
             return Err(missing);
         }
         self.start_engine(|mirror, place| {
             let mut superseded = superseded.clone();
-            superseded.extend(mirror.disk.missed(place).into_iter().filter(|missed| *missed != generation));
-            RoleSpec::Primary(BeginSpec { generation, superseded, accepted })
+            superseded.extend(
+                mirror
+                    .disk
+                    .missed(place)
+                    .into_iter()
+                    .filter(|missed| *missed != generation),
+            );
+            RoleSpec::Primary(BeginSpec {
+                generation,
+                superseded,
+                accepted,
+            })
         })
     }
 
@@ -142,7 +195,10 @@ impl Mirror {
                 (false, false) => engine.terminate(),
             }
             if !engine.wait(patience) {
-                tracing::warn!(module = self.module.name, "the engine did not end in order and was killed");
+                tracing::warn!(
+                    module = self.module.name,
+                    "the engine did not end in order and was killed"
+                );
             }
         }
         self.view = None;
@@ -151,7 +207,9 @@ impl Mirror {
 
     /// A primary drains and leaves, which takes as long as it takes; a secondary is sealed before this returns.
     fn seal(&mut self, inputs: &mut VecDeque<Input>) {
-        let Some((_, engine)) = &self.engine else { return };
+        let Some((_, engine)) = &self.engine else {
+            return;
+        };
         if self.view.as_ref().is_some_and(|view| view.is_primary()) {
             return self.leave_directories(engine);
         }
@@ -164,7 +222,9 @@ impl Mirror {
     }
 
     fn fence_engine(&self) {
-        let Some((_, engine)) = &self.engine else { return };
+        let Some((_, engine)) = &self.engine else {
+            return;
+        };
         if let Err(why) = engine.call_all(&api::Request::Fence {}) {
             tracing::warn!(module = self.module.name, %why, "the engine does not stop acknowledging: it is killed");
             engine.kill();
@@ -174,21 +234,44 @@ impl Mirror {
     /// The intent is on disk before anybody hears of it.
     fn ask(&mut self, mut party: Candidate, late: bool, inputs: &mut VecDeque<Input>) {
         self.record(&Change::Intend(Uuid::new_v4()), inputs);
-        party.replica = self.controller.machine().view().policy.weigh(self.disk.replica());
+        party.replica = self
+            .controller
+            .machine()
+            .view()
+            .policy
+            .weigh(self.disk.replica());
         let (Some(set), Some(next)) = (self.disk.set(), party.replica.intent) else {
-            let why = self.disk.fault.clone().unwrap_or_else(|| "there is no replica to lead with".into());
+            let why = self
+                .disk
+                .fault
+                .clone()
+                .unwrap_or_else(|| "there is no replica to lead with".into());
             return inputs.push_back(Input::Event(Event::Refused(why)));
         };
         self.counter += 1;
         let (number, cancel) = (self.counter, Arc::new(AtomicBool::new(false)));
-        let lives = Arc::new(AtomicBool::new(self.controller.machine().presence() == Presence::Heard));
-        self.asking = Some(Asking { number, cancel: cancel.clone(), lives: lives.clone() });
-        let (arbiter, mailbox) = (self.node.arbiter(&self.module.name, self.peer), self.mailbox.clone());
-        let asked = std::thread::Builder::new().name("ask".into()).spawn(move || {
-            use std::sync::atomic::Ordering::SeqCst;
-            let verdict = arbiter.decide(set, party, next, late, &|| lives.load(SeqCst), &|| cancel.load(SeqCst));
-            let _ = mailbox.send(Mail::Asked(number, verdict));
+        let lives = Arc::new(AtomicBool::new(
+            self.controller.machine().presence() == Presence::Heard,
+        ));
+        self.asking = Some(Asking {
+            number,
+            cancel: cancel.clone(),
+            lives: lives.clone(),
         });
+        let (arbiter, mailbox) = (
+            self.node.arbiter(&self.module.name, self.peer),
+            self.mailbox.clone(),
+        );
+        let asked = std::thread::Builder::new()
+            .name("ask".into())
+            .spawn(move || {
+                use std::sync::atomic::Ordering::SeqCst;
+                let verdict =
+                    arbiter.decide(set, party, next, late, &|| lives.load(SeqCst), &|| {
+                        cancel.load(SeqCst)
+                    });
+                let _ = mailbox.send(Mail::Asked(number, verdict));
+            });
         if let Err(why) = asked {
             // No other history has won by that: it is asked again.
             tracing::error!(module = self.module.name, %why, "nobody can be asked");
@@ -198,7 +281,9 @@ impl Mirror {
 
     /// True: it is off, or no command is configured that switches it off.
     fn fence_peer(&self) -> bool {
-        let Some(fence) = &self.node.cluster.fence else { return true };
+        let Some(fence) = &self.node.cluster.fence else {
+            return true;
+        };
         let peer = self.node.cluster.name_of(self.peer).to_owned();
         let fenced = run_fence(fence, &self.module.name, &peer);
         let (text, code) = match &fenced {
@@ -210,23 +295,37 @@ impl Mirror {
     }
 
     fn overrule_witness(&mut self, next: Generation) {
-        let (Some(witness), Some(set)) = (self.node.witness(), self.disk.set()) else { return };
+        let (Some(witness), Some(set)) = (self.node.witness(), self.disk.set()) else {
+            return;
+        };
         let known = witness.ask(set, &WitnessRequest::Query, FORCE_WITNESS);
         let version = match known {
             Ok(Reply::Known { record, .. }) => record.map_or(0, |record| record.version),
             Ok(_) => 0,
-            Err(why) => return tracing::warn!(%why, "the witness could not be told of the operator's decision"),
+            Err(why) => {
+                return tracing::warn!(%why, "the witness could not be told of the operator's decision");
+            }
         };
-        let force = WitnessRequest::Force { version, by: self.node.me, next };
+        let force = WitnessRequest::Force {
+            version,
+            by: self.node.me,
+            next,
+        };
         match witness.ask(set, &force, FORCE_WITNESS) {
             Ok(reply) => tracing::info!(?reply, "the witness was overruled by the operator"),
-            Err(why) => tracing::warn!(%why, "the witness could not be told of the operator's decision"),
+            Err(why) => {
+                tracing::warn!(%why, "the witness could not be told of the operator's decision")
+            }
         }
     }
 
     fn record(&mut self, change: &Change, inputs: &mut VecDeque<Input>) {
         let engine_runs = self.engine.is_some();
-        let app_runs = if engine_runs { self.app.is_running() } else { !self.application_is_gone() };
+        let app_runs = if engine_runs {
+            self.app.is_running()
+        } else {
+            !self.application_is_gone()
+        };
         if let Err(failure) = self.disk.record(change, engine_runs, app_runs) {
             tracing::error!(module = self.module.name, %failure, ?change, "a change of the replica could not be recorded");
         }
@@ -240,33 +339,55 @@ impl Mirror {
             self.disk.read();
             self.guard();
         } else {
-            tracing::error!(module = self.module.name, "the application does not end: what the replica is stays as it was seen last");
+            tracing::error!(
+                module = self.module.name,
+                "the application does not end: what the replica is stays as it was seen last"
+            );
         }
     }
 
     /// Covers the directory where nothing runs on it nor is about to.
     pub(super) fn guard(&self) {
-        if self.guarded && self.engine.is_none() && !matches!(self.controller.machine().phase(), Phase::Asking | Phase::Promoting) {
+        if self.guarded
+            && self.engine.is_none()
+            && !matches!(
+                self.controller.machine().phase(),
+                Phase::Asking | Phase::Promoting
+            )
+        {
             self.disk.guard();
         }
     }
 
     fn say(&self, (generation, session): Session, word: LeaseMessage) {
-        let message = Message::Word { module: self.module.name.clone(), generation, session, word };
+        let message = Message::Word {
+            module: self.module.name.clone(),
+            generation,
+            session,
+            word,
+        };
         self.node.outboxes.send(self.peer, message);
     }
 
     /// Where nothing is to be changed, what the quorum said a moment ago is enough.
     pub(super) fn watch_quorum(&mut self) {
         let armed = self.controller.agreeing().armed() == Some(true);
-        let Some(set) = self.disk.set().filter(|_| armed) else { return };
-        if let Some((answer, age)) = self.node.watch().and_then(|watch| watch.want(set, &self.mailbox)) {
+        let Some(set) = self.disk.set().filter(|_| armed) else {
+            return;
+        };
+        if let Some((answer, age)) = self
+            .node
+            .watch()
+            .and_then(|watch| watch.want(set, &self.mailbox))
+        {
             self.drive(Input::Quorum(answer.into(), age));
         }
     }
 
     fn tell_witness(&self, request: WitnessRequest) {
-        let (Some(witness), Some(set)) = (self.node.witness(), self.disk.set()) else { return };
+        let (Some(witness), Some(set)) = (self.node.witness(), self.disk.set()) else {
+            return;
+        };
         let (mailbox, patience) = (self.mailbox.clone(), self.node.cluster.profile.witness_away);
         self.node.outboxes.work(move || {
             if let Ok(reply) = witness.ask(set, &request, patience) {
@@ -279,20 +400,39 @@ impl Mirror {
     /// The addresses that are on interfaces; scripts move the others.
     pub(super) fn acquire(&self, context: CallContext) -> Result<(), String> {
         self.scripted.wish(AddressOrder::Take, context);
-        let wanted: Vec<Wanted> = self.module.virtual_ips.iter().filter(|address| address.script.is_none()).map(wanted).collect();
+        let wanted: Vec<Wanted> = self
+            .module
+            .virtual_ips
+            .iter()
+            .filter(|address| address.script.is_none())
+            .map(wanted)
+            .collect();
         if wanted.is_empty() {
             return Ok(());
         }
-        self.node.addresses.acquire(&self.module.name, &wanted).map(drop).map_err(|why| why.to_string())
+        self.node
+            .addresses
+            .acquire(&self.module.name, &wanted)
+            .map(drop)
+            .map_err(|why| why.to_string())
     }
 
     pub(super) fn release_addresses(&self, context: CallContext) {
         self.scripted.wish(AddressOrder::Give, context);
-        if self.module.virtual_ips.iter().all(|address| address.script.is_some()) {
+        if self
+            .module
+            .virtual_ips
+            .iter()
+            .all(|address| address.script.is_some())
+        {
             return;
         }
         if let Err(why) = self.node.addresses.release(&self.module.name) {
-            self.status_store.note(&self.module.name, &format!("the virtual address cannot be given up: {why}"), "address_failed");
+            self.status_store.note(
+                &self.module.name,
+                &format!("the virtual address cannot be given up: {why}"),
+                "address_failed",
+            );
         }
     }
 }
@@ -313,7 +453,14 @@ pub fn wanted(address: &crate::config::VirtualIp) -> Wanted {
 
 /// Runs it. An error is why the other node may still be on.
 pub fn run_fence(fence: &Fence, module: &str, node: &str) -> Result<(), String> {
-    let environment = vec![("UNDERSTUDY_NODE".to_owned(), node.to_owned()), ("UNDERSTUDY_MODULE".to_owned(), module.to_owned())];
-    let plan = Plan { command: fence.command.iter().map(Into::into).collect(), environment, folder: "/".into() };
+    let environment = vec![
+        ("UNDERSTUDY_NODE".to_owned(), node.to_owned()),
+        ("UNDERSTUDY_MODULE".to_owned(), module.to_owned()),
+    ];
+    let plan = Plan {
+        command: fence.command.iter().map(Into::into).collect(),
+        environment,
+        folder: "/".into(),
+    };
     plan.must(&plan.name(), fence.timeout)
 }

@@ -12,13 +12,19 @@ use std::time::{Duration, Instant};
 
 impl Mirror {
     /// One for each directory; `role`: what the one at that place is. Why not, if not.
-    pub(super) fn start_engine(&mut self, role: impl Fn(&Mirror, usize) -> RoleSpec) -> Result<(), String> {
+    pub(super) fn start_engine(
+        &mut self,
+        role: impl Fn(&Mirror, usize) -> RoleSpec,
+    ) -> Result<(), String> {
         if !self.application_is_gone() {
             return Err("what ran on its directory does not end".into());
         }
-        let specs: Vec<EngineSpec> = (0..self.module.replicate.len()).map(|place| self.spec(place, role(self, place))).collect();
+        let specs: Vec<EngineSpec> = (0..self.module.replicate.len())
+            .map(|place| self.spec(place, role(self, place)))
+            .collect();
         let (number, news) = self.news_of_next();
-        let engine = Group::start(&self.node.home, &specs, self.directory_names(), news).map_err(|failure| failure.to_string())?;
+        let engine = Group::start(&self.node.home, &specs, self.directory_names(), news)
+            .map_err(|failure| failure.to_string())?;
         self.engine_outdated = false;
         self.has_engines(engine.pids());
         self.engine = Some((number, engine));
@@ -29,22 +35,34 @@ impl Mirror {
     fn news_of_next(&mut self) -> (u64, impl Fn(News) + Send + Sync + 'static) {
         self.counter += 1;
         let (number, mailbox) = (self.counter, self.mailbox.clone());
-        (number, move |news| drop(mailbox.send(Mail::Engine(number, news))))
+        (number, move |news| {
+            drop(mailbox.send(Mail::Engine(number, news)))
+        })
     }
 
     /// They live on when the daemon's unit is stopped or started anew.
     fn has_engines(&self, pids: Vec<u32>) {
         self.engine_pids.lock().clone_from(&pids);
-        let (Some(systemd), name) = (Systemd::detect(), self.module.name.clone()) else { return };
+        let (Some(systemd), name) = (Systemd::detect(), self.module.name.clone()) else {
+            return;
+        };
         let moved = move || {
-            systemd.move_out(&name, &pids).unwrap_or_else(|why| tracing::debug!(module = name, why, "engines stay in the daemon's unit"))
+            systemd.move_out(&name, &pids).unwrap_or_else(|why| {
+                tracing::debug!(module = name, why, "engines stay in the daemon's unit")
+            })
         };
         // Nothing depends on it.
-        let _ = std::thread::Builder::new().name("move-out".into()).spawn(moved);
+        let _ = std::thread::Builder::new()
+            .name("move-out".into())
+            .spawn(moved);
     }
 
     fn directory_names(&self) -> Vec<String> {
-        self.module.replicate.iter().map(|replicate| replicate.name.clone()).collect()
+        self.module
+            .replicate
+            .iter()
+            .map(|replicate| replicate.name.clone())
+            .collect()
     }
 
     fn spec(&self, place: usize, role: RoleSpec) -> EngineSpec {
@@ -75,9 +93,15 @@ impl Mirror {
             fuse_transport: module.fuse_transport,
             idmap: module.idmap,
             // The module's, shared by its directories; 0 would be no limit.
-            resync_max_rate: module.resync_max_rate.map(|rate| (rate / module.replicate.len() as u64).max(1)),
+            resync_max_rate: module
+                .resync_max_rate
+                .map(|rate| (rate / module.replicate.len() as u64).max(1)),
             // Kept states of several directories would be of different moments.
-            keep_budget: if module.replicate.len() > 1 { Some(0) } else { module.keep_budget },
+            keep_budget: if module.replicate.len() > 1 {
+                Some(0)
+            } else {
+                module.keep_budget
+            },
             role,
         }
     }
@@ -98,7 +122,12 @@ impl Mirror {
     pub(super) fn begin(&mut self) {
         self.tell_quorum();
         let (number, news) = self.news_of_next();
-        let Some((engine, view)) = Group::find(&self.node.home, &self.module.engines(), self.directory_names(), news) else {
+        let Some((engine, view)) = Group::find(
+            &self.node.home,
+            &self.module.engines(),
+            self.directory_names(),
+            news,
+        ) else {
             return self.drop_found();
         };
         self.engine_outdated = engine.pids().into_iter().any(runs_another);
@@ -146,7 +175,11 @@ impl Mirror {
     }
 
     pub(super) fn news(&mut self, number: u64, news: News) {
-        if self.engine.as_ref().is_none_or(|(current, _)| *current != number) {
+        if self
+            .engine
+            .as_ref()
+            .is_none_or(|(current, _)| *current != number)
+        {
             return;
         }
         match news {
@@ -157,7 +190,8 @@ impl Mirror {
                 let report = report(&view);
                 let known = self.view.take().map_or_else(Vec::new, |view| view.told);
                 for told in view.told.iter().filter(|told| !known.contains(told)) {
-                    self.status_store.note(&self.module.name, &told.text, &told.code);
+                    self.status_store
+                        .note(&self.module.name, &told.text, &told.code);
                 }
                 self.view = Some(*view);
                 self.drive(Input::Engine(report));
@@ -179,7 +213,8 @@ impl Mirror {
         let (run, engines) = (self.node.home.run.clone(), self.module.engines());
         self.node.outboxes.work(move || {
             for engine in engines {
-                if let Err(why) = crate::engine::call::<Confirmed>(&run, &engine, &Request::Dial {}) {
+                if let Err(why) = crate::engine::call::<Confirmed>(&run, &engine, &Request::Dial {})
+                {
                     tracing::debug!(engine, %why, "the engine connects in its own time");
                 }
             }

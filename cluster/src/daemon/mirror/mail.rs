@@ -42,8 +42,12 @@ impl Mirror {
                 // Without an answer by now there is none.
                 self.answering = None;
             }
-            Mail::Word(generation, session, word) => self.drive(Input::Word((generation, session), word)),
-            Mail::Quorum(answer, asked) => self.drive(Input::Quorum(answer.into(), asked.elapsed())),
+            Mail::Word(generation, session, word) => {
+                self.drive(Input::Word((generation, session), word))
+            }
+            Mail::Quorum(answer, asked) => {
+                self.drive(Input::Quorum(answer.into(), asked.elapsed()))
+            }
             Mail::Command(command, answer) => {
                 let done = self.command(command);
                 if done.is_ok() {
@@ -75,8 +79,16 @@ impl Mirror {
             Mail::AddressLost(why) => self.feed(Event::CheckFailed(why, OnFailure::Failover)),
             // To take an address is as needed as to start the application; what was not given up is overruled by the node that takes it.
             Mail::AddressScript(wish, why) => {
-                let what = if wish == AddressOrder::Take { "taken" } else { "given up" };
-                self.status_store.note(&self.module.name, &format!("the virtual address cannot be {what}: {why}"), "address_failed");
+                let what = if wish == AddressOrder::Take {
+                    "taken"
+                } else {
+                    "given up"
+                };
+                self.status_store.note(
+                    &self.module.name,
+                    &format!("the virtual address cannot be {what}: {why}"),
+                    "address_failed",
+                );
                 if wish == AddressOrder::Take {
                     self.drive(Input::AddressesFailed(why));
                 }
@@ -90,7 +102,11 @@ impl Mirror {
     }
 
     fn asked(&mut self, number: u64, verdict: Outcome) {
-        if self.asking.as_ref().is_none_or(|asking| asking.number != number) {
+        if self
+            .asking
+            .as_ref()
+            .is_none_or(|asking| asking.number != number)
+        {
             return;
         }
         let input = match verdict {
@@ -106,7 +122,11 @@ impl Mirror {
     /// The former disk is refused from now on, and its successor gets a first copy.
     fn peer_replaced(&mut self) -> Result<(), Failure> {
         if self.disk.is_replica() {
-            self.disk.record(&Change::ReplacePeer, self.engine.is_some(), self.app.is_running())?;
+            self.disk.record(
+                &Change::ReplacePeer,
+                self.engine.is_some(),
+                self.app.is_running(),
+            )?;
         }
         self.feed(Event::PeerForgotten);
         Ok(())
@@ -118,7 +138,10 @@ impl Mirror {
             return;
         }
         match &missing {
-            Some(name) => self.feed(Event::CheckFailed(format!("dependency on {name}"), OnFailure::Wait)),
+            Some(name) => self.feed(Event::CheckFailed(
+                format!("dependency on {name}"),
+                OnFailure::Wait,
+            )),
             None => self.feed(Event::ChecksWell),
         }
         self.missing = missing;
@@ -128,21 +151,46 @@ impl Mirror {
     fn put_back(&mut self, dry_run: bool) -> Result<PutBack, Failure> {
         let name = self.module.name.clone();
         if self.engine.is_some() && self.module.replicate.len() == 1 {
-            return control::call(&self.node.home.run, &name, &Request::KeptRestore { dry_run }, mirror::PUT_BACK);
+            return control::call(
+                &self.node.home.run,
+                &name,
+                &Request::KeptRestore { dry_run },
+                mirror::PUT_BACK,
+            );
         }
-        if !matches!(self.controller.machine().phase(), Phase::Waiting | Phase::Stopped) || !self.application_is_gone() {
-            let (why, cure) = ("the module is not at rest on this node", "see `understudy status`");
-            return Err(Failure::new(FailureKind::Refused, format!("cannot put the last consistent state of {name} back"), why, cure));
+        if !matches!(
+            self.controller.machine().phase(),
+            Phase::Waiting | Phase::Stopped
+        ) || !self.application_is_gone()
+        {
+            let (why, cure) = (
+                "the module is not at rest on this node",
+                "see `understudy status`",
+            );
+            return Err(Failure::new(
+                FailureKind::Refused,
+                format!("cannot put the last consistent state of {name} back"),
+                why,
+                cure,
+            ));
         }
         let done = self.disk.put_back(dry_run)?;
         if !dry_run {
-            self.status_store.note(&name, "the state from before the unfinished resync was put back", "put_back");
+            self.status_store.note(
+                &name,
+                "the state from before the unfinished resync was put back",
+                "put_back",
+            );
             self.drive(Input::Stored(self.disk.stored()));
         }
         if self.guarded {
             self.guard();
         }
-        Ok(PutBack { schema: SCHEMA, dry_run, put_back: done })
+        Ok(PutBack {
+            schema: SCHEMA,
+            dry_run,
+            put_back: done,
+        })
     }
 
     fn command(&mut self, command: Command) -> Result<String, Refusal> {
@@ -155,19 +203,35 @@ impl Mirror {
 
     fn foresee(&self, command: Command) -> Result<(String, &'static str), Refusal> {
         let steps = self.controller.foresee(self.node.now(), command)?;
-        let said =
-            |step: &Step| if step.actions.is_empty() { step.reason.clone() } else { format!("{} ({})", step.reason, step.consequence()) };
+        let said = |step: &Step| {
+            if step.actions.is_empty() {
+                step.reason.clone()
+            } else {
+                format!("{} ({})", step.reason, step.consequence())
+            }
+        };
         let words: Vec<String> = steps.iter().map(said).collect();
         // A start only begins to look for a role: what it finds is its last step.
-        let telling = if command == Command::Start { steps.last() } else { steps.first() };
-        Ok(telling.map_or_else(|| ("nothing changes".into(), ""), |step| (words.join("; then "), step.reason_code)))
+        let telling = if command == Command::Start {
+            steps.last()
+        } else {
+            steps.first()
+        };
+        Ok(telling.map_or_else(
+            || ("nothing changes".into(), ""),
+            |step| (words.join("; then "), step.reason_code),
+        ))
     }
 
     fn application(&mut self, event: AppEvent) {
         match &event {
             AppEvent::Started => self.checks.application(true),
             AppEvent::StillHeld(who) => {
-                tracing::error!(module = self.module.name, who, "killed, and still there: the directory is taken away from it");
+                tracing::error!(
+                    module = self.module.name,
+                    who,
+                    "killed, and still there: the directory is taken away from it"
+                );
             }
             AppEvent::Stopped | AppEvent::Failed(_) => {}
         }
@@ -178,10 +242,18 @@ impl Mirror {
     fn check(&mut self, event: CheckEvent) {
         match &event {
             CheckEvent::Failed { name, why, .. } => {
-                self.status_store.note(&self.module.name, &format!("check {name} fails: {why}"), "check_failed");
+                self.status_store.note(
+                    &self.module.name,
+                    &format!("check {name} fails: {why}"),
+                    "check_failed",
+                );
             }
             CheckEvent::Passed { name } => {
-                self.status_store.note(&self.module.name, &format!("check {name} passes again"), "check_passed");
+                self.status_store.note(
+                    &self.module.name,
+                    &format!("check {name} passes again"),
+                    "check_passed",
+                );
             }
             CheckEvent::Well => {}
         }

@@ -99,15 +99,44 @@ pub struct Mirror {
 
 impl Mirror {
     /// Stopped, until it is told otherwise.
-    pub fn new(node: &Arc<Node>, module: &Arc<Module>, mailbox: Sender<Mail>) -> std::io::Result<Mirror> {
-        let peer = module.nodes.iter().copied().find(|&id| id != node.me).unwrap_or(node.me);
-        let machine = Machine::new(node.me, node.cluster.name_of(peer), policy(node, module), node.now());
+    pub fn new(
+        node: &Arc<Node>,
+        module: &Arc<Module>,
+        mailbox: Sender<Mail>,
+    ) -> std::io::Result<Mirror> {
+        let peer = module
+            .nodes
+            .iter()
+            .copied()
+            .find(|&id| id != node.me)
+            .unwrap_or(node.me);
+        let machine = Machine::new(
+            node.me,
+            node.cluster.name_of(peer),
+            policy(node, module),
+            node.now(),
+        );
         let engine_pids: Arc<Mutex<Vec<u32>>> = Arc::default();
-        let app = ApplicationRunner::new(parts::application(node, module, engine_pids.clone()), parts::app_report(&mailbox))?;
-        let checks = Checks::start(module.checks.clone(), parts::checks(node, module), parts::check_report(&mailbox))?;
-        let reach = Checks::start(parts::from_outside(module), parts::checks(node, module), parts::check_report(&mailbox))?;
+        let app = ApplicationRunner::new(
+            parts::application(node, module, engine_pids.clone()),
+            parts::app_report(&mailbox),
+        )?;
+        let checks = Checks::start(
+            module.checks.clone(),
+            parts::checks(node, module),
+            parts::check_report(&mailbox),
+        )?;
+        let reach = Checks::start(
+            parts::from_outside(module),
+            parts::checks(node, module),
+            parts::check_report(&mailbox),
+        )?;
         let tell = mailbox.clone();
-        let alike = |script| Alike::start(script, parts::checks(node, module), move |lines| drop(tell.send(Mail::Alike(lines))));
+        let alike = |script| {
+            Alike::start(script, parts::checks(node, module), move |lines| {
+                drop(tell.send(Mail::Alike(lines)))
+            })
+        };
         let _alike = module.alike.as_deref().map(alike).transpose()?;
         let scripted = Scripted::start(node, module, &mailbox)?;
         Ok(Mirror {
@@ -116,7 +145,12 @@ impl Mirror {
             peer,
             status_store: node.status_store.clone(),
             mailbox,
-            controller: Controller::new(machine, node.me, peer, node.beats.get().map_or(0, Beats::epoch)),
+            controller: Controller::new(
+                machine,
+                node.me,
+                peer,
+                node.beats.get().map_or(0, Beats::epoch),
+            ),
             disk: Disk::new(node, module),
             engine: None,
             engine_pids,
@@ -217,32 +251,65 @@ impl Mirror {
             return;
         }
         self.shown = Some(now);
-        self.node.tell_step(&self.module.name, state_event(step.state.word(), &step.reason, step.reason_code, step.consequence()));
+        self.node.tell_step(
+            &self.module.name,
+            state_event(
+                step.state.word(),
+                &step.reason,
+                step.reason_code,
+                step.consequence(),
+            ),
+        );
     }
 
     fn publish(&mut self) {
         let machine = self.controller.machine();
-        let serves = machine.view().peer.as_ref().is_some_and(|peer| matches!(peer.state, State::Prim | State::Alone));
+        let serves = machine
+            .view()
+            .peer
+            .as_ref()
+            .is_some_and(|peer| matches!(peer.state, State::Prim | State::Alone));
         let follows = serves && machine.phase() == Phase::Second;
         if follows != self.follows {
             self.follows = follows;
             self.reach.application(follows);
         }
-        let unreached = self.reach.status().into_iter().filter(|check| check.ok == Some(false)).map(|check| check.output).collect();
-        let mut snapshot = snapshot(&self.controller, &self.module, &self.disk, self.view.as_ref(), &self.checks);
+        let unreached = self
+            .reach
+            .status()
+            .into_iter()
+            .filter(|check| check.ok == Some(false))
+            .map(|check| check.output)
+            .collect();
+        let mut snapshot = snapshot(
+            &self.controller,
+            &self.module,
+            &self.disk,
+            self.view.as_ref(),
+            &self.checks,
+        );
         if let Some(service) = &mut snapshot.service {
             service.whole = self.controller.whole();
         }
         snapshot.engine_outdated = self.engine.is_some() && self.engine_outdated;
         snapshot.unreached = unreached;
-        if let Some(why) = self.node.watch().filter(|_| follows).and_then(QuorumPoller::trouble) {
+        if let Some(why) = self
+            .node
+            .watch()
+            .filter(|_| follows)
+            .and_then(QuorumPoller::trouble)
+        {
             let asked = self.node.quorum().words();
-            snapshot.can_fail_over = CanFailOver::no(&format!("it cannot ask {asked}: {why}"), CanFailOver::CANNOT_ASK);
+            snapshot.can_fail_over = CanFailOver::no(
+                &format!("it cannot ask {asked}: {why}"),
+                CanFailOver::CANNOT_ASK,
+            );
         }
         snapshot.addressed = self.controller.addressed();
         snapshot.checks_on = self.checks_on;
         snapshot.alike = self.alike.clone();
-        self.node.publish(&self.module.name, snapshot, Some(machine.facts()));
+        self.node
+            .publish(&self.module.name, snapshot, Some(machine.facts()));
     }
 }
 
@@ -287,7 +354,13 @@ pub const INPUTS: usize = 4096;
 /// How long a put-back is waited for: it writes back what a resync had changed by then.
 pub const PUT_BACK: Duration = Duration::from_secs(3600);
 
-fn snapshot(controller: &Controller, module: &Module, disk: &Disk, view: Option<&View>, checks: &Checks) -> Snapshot {
+fn snapshot(
+    controller: &Controller,
+    module: &Module,
+    disk: &Disk,
+    view: Option<&View>,
+    checks: &Checks,
+) -> Snapshot {
     let machine = controller.machine();
     let phase = machine.phase();
     let (reason, code) = machine.reason();
@@ -321,7 +394,11 @@ fn snapshot(controller: &Controller, module: &Module, disk: &Disk, view: Option<
         can_fail_over: can_fail_over(machine, controller.agreeing()),
         failover_on: machine.view().policy.failover,
         checks_on: true,
-        checks: if module.checks.is_empty() { Vec::new() } else { checks_shown(checks) },
+        checks: if module.checks.is_empty() {
+            Vec::new()
+        } else {
+            checks_shown(checks)
+        },
         config: module.digest.clone(),
         ..Snapshot::default()
     };
@@ -330,14 +407,21 @@ fn snapshot(controller: &Controller, module: &Module, disk: &Disk, view: Option<
 
 /// A state that looks well and is not, or that only follows from what went wrong, is shown with that.
 fn explained(mut shown: Snapshot, machine: &Machine) -> Snapshot {
-    let Some(trouble) = shown.trouble.clone() else { return shown };
+    let Some(trouble) = shown.trouble.clone() else {
+        return shown;
+    };
     match machine.phase() {
         Phase::Second if machine.view().exhausted() => {
             shown.readiness = Readiness::NotReady;
-            shown.reason = format!("has everything, but the application failed too often here: {}", trouble.why);
+            shown.reason = format!(
+                "has everything, but the application failed too often here: {}",
+                trouble.why
+            );
             shown.reason_code = "exhausted".into();
         }
-        Phase::Waiting | Phase::Joining if trouble.of == Culprit::Copy && !shown.reason.contains(&trouble.why) => {
+        Phase::Waiting | Phase::Joining
+            if trouble.of == Culprit::Copy && !shown.reason.contains(&trouble.why) =>
+        {
             shown.reason = format!("{}; before: {}", shown.reason, trouble.why);
         }
         _ => {}
@@ -349,23 +433,32 @@ fn can_fail_over(machine: &Machine, agreeing: &Agreeing) -> CanFailOver {
     let view = machine.view();
     let no = CanFailOver::no;
     match machine.phase().state(view.in_sync) {
-        State::Prim | State::Second if view.policy.lags && !view.policy.failover => {
-            no("the secondary may lack the last changes (ack = async): an operator decides", "may_lag")
-        }
+        State::Prim | State::Second if view.policy.lags && !view.policy.failover => no(
+            "the secondary may lack the last changes (ack = async): an operator decides",
+            "may_lag",
+        ),
         State::Prim if !view.policy.failover => no("automatic failover is off", "failover_off"),
-        State::Prim if view.presence != Presence::Heard => no("the other node is not heard", "peer_lost"),
-        State::Prim if view.peer_ready() && view.peer_stale => {
-            no("the secondary would run the module with another configuration", "other_configuration")
+        State::Prim if view.presence != Presence::Heard => {
+            no("the other node is not heard", "peer_lost")
         }
-        State::Prim if !view.peer_ready() => no("the secondary is not ready", "secondary_not_ready"),
+        State::Prim if view.peer_ready() && view.peer_stale => no(
+            "the secondary would run the module with another configuration",
+            "other_configuration",
+        ),
+        State::Prim if !view.peer_ready() => {
+            no("the secondary is not ready", "secondary_not_ready")
+        }
         State::Prim if agreeing.armed() == Some(false) && agreeing.waits_for_peer() => {
             no("both nodes have yet to agree on that", "agreeing")
         }
-        State::Prim if agreeing.armed() == Some(false) => {
-            no("the quorum does not answer: until it does, the primary survives and the secondary may not be promoted", "quorum_away")
-        }
+        State::Prim if agreeing.armed() == Some(false) => no(
+            "the quorum does not answer: until it does, the primary survives and the secondary may not be promoted",
+            "quorum_away",
+        ),
         State::Prim => CanFailOver::yes("the secondary has everything", "in_sync"),
-        State::Second if machine.phase() == Phase::Second => CanFailOver::yes("this node has everything", "in_sync"),
+        State::Second if machine.phase() == Phase::Second => {
+            CanFailOver::yes("this node has everything", "in_sync")
+        }
         State::Second => no("this node does not have everything yet", "resync"),
         State::Alone => no("there is no secondary that has everything", "alone"),
         _ => no("the module does not serve here", "not_serving"),
@@ -397,7 +490,11 @@ impl Mirror {
         let known = &mut self.configuration;
         if !differs {
             known.files = None;
-        } else if known.files.as_ref().is_none_or(|(at, _)| at.elapsed() >= AGAIN) {
+        } else if known
+            .files
+            .as_ref()
+            .is_none_or(|(at, _)| at.elapsed() >= AGAIN)
+        {
             known.files = Some((Instant::now(), folder_digest(&self.module.folder).ok()));
         }
         let files = known.files.as_ref().and_then(|(_, files)| files.as_deref());
@@ -416,9 +513,21 @@ mod tests {
     #[test]
     fn who_would_run_other_files_is_stale() {
         assert!(is_stale(Some("old"), "new", Some("new")));
-        assert!(!is_stale(Some("new"), "old", Some("new")), "the secondary has them first: the swap takes them in here as well");
-        assert!(!is_stale(Some("old"), "old", Some("new")), "taken in nowhere yet");
-        assert!(is_stale(Some("own"), "old", Some("old")), "edited there only");
-        assert!(!is_stale(None, "old", Some("old")), "an older daemon does not say");
+        assert!(
+            !is_stale(Some("new"), "old", Some("new")),
+            "the secondary has them first: the swap takes them in here as well"
+        );
+        assert!(
+            !is_stale(Some("old"), "old", Some("new")),
+            "taken in nowhere yet"
+        );
+        assert!(
+            is_stale(Some("own"), "old", Some("old")),
+            "edited there only"
+        );
+        assert!(
+            !is_stale(None, "old", Some("old")),
+            "an older daemon does not say"
+        );
     }
 }

@@ -28,15 +28,29 @@ pub(super) struct Scripted(Option<Arc<ScriptsShared>>);
 
 impl Scripted {
     /// A thread is there only for a module that has such addresses.
-    pub(super) fn start(node: &Node, module: &Module, inputs: &Sender<Mail>) -> std::io::Result<Scripted> {
-        let addresses: Vec<(VirtualIp, AddressScript)> =
-            module.virtual_ips.iter().filter_map(|ip| Some((ip.clone(), ip.script.clone()?))).collect();
+    pub(super) fn start(
+        node: &Node,
+        module: &Module,
+        inputs: &Sender<Mail>,
+    ) -> std::io::Result<Scripted> {
+        let addresses: Vec<(VirtualIp, AddressScript)> = module
+            .virtual_ips
+            .iter()
+            .filter_map(|ip| Some((ip.clone(), ip.script.clone()?)))
+            .collect();
         if addresses.is_empty() {
             return Ok(Scripted(None));
         }
         let shared = Arc::new(ScriptsShared::default());
-        let worker = Worker { shared: shared.clone(), addresses, environment: parts::environment(node, module), inputs: inputs.clone() };
-        std::thread::Builder::new().name("addresses".to_owned()).spawn(move || worker.run())?;
+        let worker = Worker {
+            shared: shared.clone(),
+            addresses,
+            environment: parts::environment(node, module),
+            inputs: inputs.clone(),
+        };
+        std::thread::Builder::new()
+            .name("addresses".to_owned())
+            .spawn(move || worker.run())?;
         Ok(Scripted(Some(shared)))
     }
 
@@ -90,13 +104,31 @@ impl Worker {
         }
     }
 
-    fn call(&self, wish: AddressOrder, context: &CallContext, address: &VirtualIp, script: &AddressScript) -> Result<(), String> {
+    fn call(
+        &self,
+        wish: AddressOrder,
+        context: &CallContext,
+        address: &VirtualIp,
+        script: &AddressScript,
+    ) -> Result<(), String> {
         let text = format!("{}/{}", address.address, address.prefix);
         let mut environment = self.environment.values(context, false);
         environment.push(("UNDERSTUDY_VIRTUAL_IP".to_owned(), text.clone()));
-        let command = vec![script.file.clone().into_os_string(), wish.word().into(), text.into()];
-        let folder = script.file.parent().map(Into::into).unwrap_or_else(|| "/".into());
-        let plan = Plan { command, environment, folder };
+        let command = vec![
+            script.file.clone().into_os_string(),
+            wish.word().into(),
+            text.into(),
+        ];
+        let folder = script
+            .file
+            .parent()
+            .map(Into::into)
+            .unwrap_or_else(|| "/".into());
+        let plan = Plan {
+            command,
+            environment,
+            folder,
+        };
         plan.must(&format!("{} {}", plan.name(), wish.word()), script.timeout)
     }
 }
@@ -107,7 +139,14 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
     use std::time::Duration;
 
-    fn worker(script: &str, timeout: Duration) -> (tempfile::TempDir, Worker, crossbeam::channel::Receiver<Mail>) {
+    fn worker(
+        script: &str,
+        timeout: Duration,
+    ) -> (
+        tempfile::TempDir,
+        Worker,
+        crossbeam::channel::Receiver<Mail>,
+    ) {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("move");
         std::fs::write(&file, script).unwrap();
@@ -119,40 +158,70 @@ mod tests {
             interface: None,
             on_loss: crate::config::LostAddress::Restore,
             reset_connections: true,
-            script: Some(AddressScript { file: file.clone(), timeout }),
+            script: Some(AddressScript {
+                file: file.clone(),
+                timeout,
+            }),
         };
         let (inputs, told) = crossbeam::channel::bounded(8);
-        let environment = Environment { module: "pg".into(), node: "n1".into(), ..Environment::default() };
+        let environment = Environment {
+            module: "pg".into(),
+            node: "n1".into(),
+            ..Environment::default()
+        };
         let addresses = vec![(address, AddressScript { file, timeout })];
-        (folder, Worker { shared: Arc::default(), addresses, environment, inputs }, told)
+        (
+            folder,
+            Worker {
+                shared: Arc::default(),
+                addresses,
+                environment,
+                inputs,
+            },
+            told,
+        )
     }
 
     #[test]
     fn the_last_wish_counts_and_the_script_is_told_everything() {
         let long = Duration::from_secs(60);
-        let (folder, worker, told) =
-            worker("#!/bin/sh\necho \"$1 $2 $UNDERSTUDY_VIRTUAL_IP $UNDERSTUDY_NODE $UNDERSTUDY_ACTION\" >> said\n", long);
+        let (folder, worker, told) = worker(
+            "#!/bin/sh\necho \"$1 $2 $UNDERSTUDY_VIRTUAL_IP $UNDERSTUDY_NODE $UNDERSTUDY_ACTION\" >> said\n",
+            long,
+        );
         let scripted = Scripted(Some(worker.shared.clone()));
-        scripted.wish(AddressOrder::Take, CallContext::new("WAIT", "ALONE", "start"));
-        scripted.wish(AddressOrder::Give, CallContext::new("ALONE", "WAIT", "swap"));
+        scripted.wish(
+            AddressOrder::Take,
+            CallContext::new("WAIT", "ALONE", "start"),
+        );
+        scripted.wish(
+            AddressOrder::Give,
+            CallContext::new("ALONE", "WAIT", "swap"),
+        );
         drop(scripted);
         worker.run();
-        assert_eq!(std::fs::read_to_string(folder.path().join("said")).unwrap(), "remove 192.0.2.7/32 192.0.2.7/32 n1 swap\n");
+        assert_eq!(
+            std::fs::read_to_string(folder.path().join("said")).unwrap(),
+            "remove 192.0.2.7/32 192.0.2.7/32 n1 swap\n"
+        );
         assert!(told.is_empty());
     }
 
     #[test]
     fn what_fails_or_hangs_is_told() {
-        for (script, limit, words) in
-            [("exec false", Duration::from_secs(60), "move add"), ("exec sleep 600", Duration::from_millis(50), "took longer")]
-        {
+        for (script, limit, words) in [
+            ("exec false", Duration::from_secs(60), "move add"),
+            ("exec sleep 600", Duration::from_millis(50), "took longer"),
+        ] {
             let (_folder, worker, told) = worker(&format!("#!/bin/sh\n{script}\n"), limit);
             let scripted = Scripted(Some(worker.shared.clone()));
             scripted.wish(AddressOrder::Take, CallContext::default());
             drop(scripted);
             worker.run();
             match told.try_recv().unwrap() {
-                Mail::AddressScript(AddressOrder::Take, why) => assert!(why.contains(words), "{why}"),
+                Mail::AddressScript(AddressOrder::Take, why) => {
+                    assert!(why.contains(words), "{why}")
+                }
                 _ => panic!("something else is told"),
             }
         }

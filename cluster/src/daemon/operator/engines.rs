@@ -3,7 +3,9 @@
 use super::super::node::Node;
 use super::usage;
 use crate::config::Module;
-use fsrepl::node::api::{Confirmed, Exported, Kept, Request, Status, Synced, Together, VerifyStatus, VerifyStopped};
+use fsrepl::node::api::{
+    Confirmed, Exported, Kept, Request, Status, Synced, Together, VerifyStatus, VerifyStopped,
+};
 use fsrepl::node::estimate::Estimate;
 use fsrepl::node::{control, keeping};
 use fsrepl::report::{Failure, FailureKind};
@@ -28,8 +30,18 @@ struct Engines<'a> {
 }
 
 /// Asks the engines of `module` on this node; `only`: the one of that directory, by its name or its path.
-pub fn ask(node: &Node, module: &Module, request: &Request, only: Option<&str>, patience: Duration) -> Result<Value, Failure> {
-    let engines = Engines { run: &node.home.run, patience, all: chosen(module, only)? };
+pub fn ask(
+    node: &Node,
+    module: &Module,
+    request: &Request,
+    only: Option<&str>,
+    patience: Duration,
+) -> Result<Value, Failure> {
+    let engines = Engines {
+        run: &node.home.run,
+        patience,
+        all: chosen(module, only)?,
+    };
     match request {
         Request::Status {} => engines.together::<Status>(request),
         Request::Sync {} => engines.together::<Synced>(request),
@@ -38,15 +50,31 @@ pub fn ask(node: &Node, module: &Module, request: &Request, only: Option<&str>, 
         Request::Kept {} => engines.together::<Kept>(request),
         Request::VerifyLook {} => engines.together::<VerifyStatus>(request),
         Request::VerifyStop {} => engines.together::<VerifyStopped>(request),
-        &Request::Verify { repair, direct, max_rate } => {
+        &Request::Verify {
+            repair,
+            direct,
+            max_rate,
+        } => {
             // For all directories together; 0 is no limit.
-            let shared = if max_rate == 0 { 0 } else { (max_rate / engines.all.len() as u64).max(1) };
-            engines.together::<VerifyStatus>(&Request::Verify { repair, direct, max_rate: shared })
+            let shared = if max_rate == 0 {
+                0
+            } else {
+                (max_rate / engines.all.len() as u64).max(1)
+            };
+            engines.together::<VerifyStatus>(&Request::Verify {
+                repair,
+                direct,
+                max_rate: shared,
+            })
         }
         Request::KeptRemove { .. } => engines.first::<Confirmed>(request),
         Request::KeptExport { .. } => engines.first::<Exported>(request),
         // What decides about an engine.
-        _ => Err(usage("cannot ask the engine that", "it is the daemon's business", "")),
+        _ => Err(usage(
+            "cannot ask the engine that",
+            "it is the daemon's business",
+            "",
+        )),
     }
 }
 
@@ -58,15 +86,30 @@ pub fn status(node: &Node, module: &Module, patience: Duration) -> Option<Status
 fn chosen<'a>(module: &'a Module, only: Option<&str>) -> Result<Vec<DirectoryEngine<'a>>, Failure> {
     let mut all = Vec::new();
     for (replicate, name) in module.replicate.iter().zip(module.engines()) {
-        if only.is_none_or(|only| only == replicate.name || replicate.directory == Path::new(only)) {
-            all.push(DirectoryEngine { directory: &replicate.name, path: &replicate.directory, name });
+        if only.is_none_or(|only| only == replicate.name || replicate.directory == Path::new(only))
+        {
+            all.push(DirectoryEngine {
+                directory: &replicate.name,
+                path: &replicate.directory,
+                name,
+            });
         }
     }
     if all.is_empty() {
-        let names: Vec<&str> = module.replicate.iter().map(|replicate| replicate.name.as_str()).collect();
+        let names: Vec<&str> = module
+            .replicate
+            .iter()
+            .map(|replicate| replicate.name.as_str())
+            .collect();
         let (why, cure) = match only {
-            Some(only) => (format!("{} has no directory {only}", module.name), format!("name one of: {}", names.join(", "))),
-            None => (format!("{} replicates nothing", module.name), "name a mirror".to_owned()),
+            Some(only) => (
+                format!("{} has no directory {only}", module.name),
+                format!("name one of: {}", names.join(", ")),
+            ),
+            None => (
+                format!("{} replicates nothing", module.name),
+                "name a mirror".to_owned(),
+            ),
         };
         return Err(usage("cannot ask its engine", why, &cure));
     }
@@ -74,16 +117,30 @@ fn chosen<'a>(module: &'a Module, only: Option<&str>) -> Result<Vec<DirectoryEng
 }
 
 impl Engines<'_> {
-    fn call<A: DeserializeOwned>(&self, engine: &DirectoryEngine<'_>, request: &Request) -> Result<A, Failure> {
+    fn call<A: DeserializeOwned>(
+        &self,
+        engine: &DirectoryEngine<'_>,
+        request: &Request,
+    ) -> Result<A, Failure> {
         match control::call(self.run, &engine.name, request, self.patience) {
             // What is kept lies there whether an engine runs or not.
             Err(failure) if failure.kind == FailureKind::Unreachable => match request {
                 Request::Kept {} | Request::KeptRemove { .. } | Request::KeptExport { .. } => {
-                    control::understand(&engine.name, keeping::answer_offline(engine.path, request)?)
+                    control::understand(
+                        &engine.name,
+                        keeping::answer_offline(engine.path, request)?,
+                    )
                 }
                 _ => {
-                    let cure = format!("start it with `understudy start {}`", engine.name.split(':').next().unwrap_or_default());
-                    Err(Failure { why: "its engine does not run there".into(), cure, ..failure })
+                    let cure = format!(
+                        "start it with `understudy start {}`",
+                        engine.name.split(':').next().unwrap_or_default()
+                    );
+                    Err(Failure {
+                        why: "its engine does not run there".into(),
+                        cure,
+                        ..failure
+                    })
                 }
             },
             answer => answer,
@@ -91,14 +148,23 @@ impl Engines<'_> {
     }
 
     /// One engine's answer as it is, those of several as one.
-    fn together<A: Together + Serialize + DeserializeOwned>(&self, request: &Request) -> Result<Value, Failure> {
+    fn together<A: Together + Serialize + DeserializeOwned>(
+        &self,
+        request: &Request,
+    ) -> Result<Value, Failure> {
         if let [engine] = self.all.as_slice() {
             return Ok(json!(self.call::<A>(engine, request)?));
         }
         let mut answers = Vec::new();
         for engine in &self.all {
-            let named = |failure: Failure| Failure { why: format!("{} (directory {})", failure.why, engine.directory), ..failure };
-            answers.push((engine.directory.to_owned(), self.call::<A>(engine, request).map_err(named)?));
+            let named = |failure: Failure| Failure {
+                why: format!("{} (directory {})", failure.why, engine.directory),
+                ..failure
+            };
+            answers.push((
+                engine.directory.to_owned(),
+                self.call::<A>(engine, request).map_err(named)?,
+            ));
         }
         Ok(json!(A::together(answers)))
     }

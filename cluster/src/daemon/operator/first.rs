@@ -44,7 +44,9 @@ impl Wrong {
             Wrong::Empty => format!("{target} has nothing, and {other} has files"),
             Wrong::Emptier => format!("{target} has less than {other}"),
             Wrong::Older => format!("what {target} has is older than what {other} has"),
-            Wrong::NoRoom => format!("{other} has no room for both its own files, which are kept, and a copy of {target}'s"),
+            Wrong::NoRoom => format!(
+                "{other} has no room for both its own files, which are kept, and a copy of {target}'s"
+            ),
         }
     }
 
@@ -77,12 +79,28 @@ fn judge(target: &Side, other: &Side) -> Option<Wrong> {
         return Some(Wrong::Empty);
     }
     let counts = [
-        against((target.files, target.complete), (other.files, other.complete)),
-        against((target.bytes, target.complete), (other.bytes, other.complete)),
+        against(
+            (target.files, target.complete),
+            (other.files, other.complete),
+        ),
+        against(
+            (target.bytes, target.complete),
+            (other.bytes, other.complete),
+        ),
     ];
-    let (less, more) = (counts.contains(&Ordering::Less), counts.contains(&Ordering::Greater));
-    let time = |side: &Side| side.newest.as_ref().and_then(|newest| humantime::parse_rfc3339(newest).ok());
-    let older = target.complete && time(target).zip(time(other)).is_some_and(|(own, theirs)| own + NEWER < theirs);
+    let (less, more) = (
+        counts.contains(&Ordering::Less),
+        counts.contains(&Ordering::Greater),
+    );
+    let time = |side: &Side| {
+        side.newest
+            .as_ref()
+            .and_then(|newest| humantime::parse_rfc3339(newest).ok())
+    };
+    let older = target.complete
+        && time(target)
+            .zip(time(other))
+            .is_some_and(|(own, theirs)| own + NEWER < theirs);
     match (less, more) {
         (true, false) => Some(Wrong::Emptier),
         // Who has clearly more has been in use, whenever that was.
@@ -95,7 +113,10 @@ fn judge(target: &Side, other: &Side) -> Option<Wrong> {
 /// Counts what is in these directories here, but what is excluded of each.
 fn count<'a>(directories: impl Iterator<Item = (&'a Path, &'a [String])>) -> Side {
     let until = Instant::now() + COUNT;
-    let mut side = Side { complete: true, ..Side::default() };
+    let mut side = Side {
+        complete: true,
+        ..Side::default()
+    };
     let mut newest = NewestFiles::default();
     for (root, exclude) in directories {
         let Ok(top) = fs::metadata(root) else {
@@ -103,19 +124,28 @@ fn count<'a>(directories: impl Iterator<Item = (&'a Path, &'a [String])>) -> Sid
             continue;
         };
         if side.free_bytes == 0 {
-            side.free_bytes = rustix::fs::statvfs(root).map_or(0, |disk| disk.f_bavail * disk.f_frsize);
+            side.free_bytes =
+                rustix::fs::statvfs(root).map_or(0, |disk| disk.f_bavail * disk.f_frsize);
         }
         let exclude = Exclude::new(exclude).unwrap_or_default();
         let mut open = vec![PathBuf::new()];
         while let Some(dir) = open.pop() {
-            for entry in fs::read_dir(root.join(&dir)).into_iter().flatten().flatten() {
+            for entry in fs::read_dir(root.join(&dir))
+                .into_iter()
+                .flatten()
+                .flatten()
+            {
                 if Instant::now() > until {
                     side.complete = false;
                     break;
                 }
                 let path = dir.join(entry.file_name());
-                let ours = [".understudy", "lost+found"].iter().any(|name| path == Path::new(name));
-                let Ok(found) = entry.metadata() else { continue };
+                let ours = [".understudy", "lost+found"]
+                    .iter()
+                    .any(|name| path == Path::new(name));
+                let Ok(found) = entry.metadata() else {
+                    continue;
+                };
                 if ours || exclude.matches_path(&path) || found.dev() != top.dev() {
                     continue;
                 }
@@ -142,9 +172,15 @@ fn count<'a>(directories: impl Iterator<Item = (&'a Path, &'a [String])>) -> Sid
 pub fn here(node: &Node, module: &str) -> Result<Side, Failure> {
     let module = operator::handle(node, module)?.module;
     if module.kind != ModuleKind::Mirror {
-        return Err(refused(format!("cannot look at the directories of {}", module.name), "it is no mirror", "name a mirror module"));
+        return Err(refused(
+            format!("cannot look at the directories of {}", module.name),
+            "it is no mirror",
+            "name a mirror module",
+        ));
     }
-    Ok(count(module.replicate.iter().map(|replicate| (replicate.directory.as_path(), replicate.exclude.as_slice()))))
+    Ok(count(module.replicate.iter().map(|replicate| {
+        (replicate.directory.as_path(), replicate.exclude.as_slice())
+    })))
 }
 
 /// What each node has, `target` (else this one) being named the good side, and why that is doubtful, if it is.
@@ -152,48 +188,114 @@ pub fn everywhere(node: &Arc<Node>, module: &str, target: Option<&str>) -> Resul
     let handle = operator::handle(node, module)?;
     let target = target.map_or(Ok(node.me), |name| operator::node_named(node, name))?;
     let Some(other) = handle.module.nodes.iter().copied().find(|id| *id != target) else {
-        return Err(usage("cannot compare the nodes", "the module has only one", ""));
+        return Err(usage(
+            "cannot compare the nodes",
+            "the module has only one",
+            "",
+        ));
     };
-    let question = Request::FirstHere { module: module.to_owned() };
-    let ask = |id: NodeId| if id == node.me { here(node, module) } else { operator::ask_within(node, id, &question, PATIENCE) };
+    let question = Request::FirstHere {
+        module: module.to_owned(),
+    };
+    let ask = |id: NodeId| {
+        if id == node.me {
+            here(node, module)
+        } else {
+            operator::ask_within(node, id, &question, PATIENCE)
+        }
+    };
     // Both at once: each may take its time.
     let (own, theirs) = std::thread::scope(|scope| {
         let there = scope.spawn(|| ask(other));
         let own = ask(target);
-        (own, there.join().unwrap_or_else(|_| Err(refused("cannot ask", "the question ended early", ""))))
+        (
+            own,
+            there
+                .join()
+                .unwrap_or_else(|_| Err(refused("cannot ask", "the question ended early", ""))),
+        )
     });
     let names = [target, other].map(|id| node.cluster.name_of(id).to_owned());
-    let wrong = own.as_ref().ok().zip(theirs.as_ref().ok()).and_then(|(own, theirs)| judge(own, theirs));
-    let doubt = wrong.map(|wrong| Doubt { reason: wrong.words(&names[0], &names[1]), reason_code: wrong.code().to_owned() });
+    let wrong = own
+        .as_ref()
+        .ok()
+        .zip(theirs.as_ref().ok())
+        .and_then(|(own, theirs)| judge(own, theirs));
+    let doubt = wrong.map(|wrong| Doubt {
+        reason: wrong.words(&names[0], &names[1]),
+        reason_code: wrong.code().to_owned(),
+    });
     let side = |(name, answer): (&String, Result<Side, Failure>)| match answer {
-        Ok(side) => SideOf { node: name.clone(), has: Some(side), error: None },
-        Err(failure) => SideOf { node: name.clone(), has: None, error: Some(failure.why) },
+        Ok(side) => SideOf {
+            node: name.clone(),
+            has: Some(side),
+            error: None,
+        },
+        Err(failure) => SideOf {
+            node: name.clone(),
+            has: None,
+            error: Some(failure.why),
+        },
     };
     let sides = names.iter().zip([own, theirs]).map(side).collect();
     let [target, other] = names;
-    Ok(Sides { schema: SCHEMA, target, other, sides, doubt })
+    Ok(Sides {
+        schema: SCHEMA,
+        target,
+        other,
+        sides,
+        doubt,
+    })
 }
 
 /// The side that looks like the wrong one is not taken for the good one, unless `replace` names the other. Where there are copies
 /// already, the module itself refuses the word.
-pub fn must_be_good(node: &Arc<Node>, handle: &Handle, target: NodeId, replace: Option<&str>) -> Result<(), Failure> {
+pub fn must_be_good(
+    node: &Arc<Node>,
+    handle: &Handle,
+    target: NodeId,
+    replace: Option<&str>,
+) -> Result<(), Failure> {
     let module = &handle.module.name;
     let has_copy = |id: &NodeId| {
-        let other = || node.status_store.other(*id).and_then(|other| Some(other.modules.get(module)?.snapshot.clone()));
-        let shown = if *id == node.me { node.status_store.own(module) } else { other() };
+        let other = || {
+            node.status_store
+                .other(*id)
+                .and_then(|other| Some(other.modules.get(module)?.snapshot.clone()))
+        };
+        let shown = if *id == node.me {
+            node.status_store.own(module)
+        } else {
+            other()
+        };
         shown.is_some_and(|shown| shown.data.as_deref().is_some_and(|data| !data.is_empty()))
     };
     if handle.module.kind != ModuleKind::Mirror || handle.module.nodes.iter().any(has_copy) {
         return Ok(());
     }
-    allowed(module, &everywhere(node, module, Some(node.cluster.name_of(target)))?, replace)
+    allowed(
+        module,
+        &everywhere(node, module, Some(node.cluster.name_of(target)))?,
+        replace,
+    )
 }
 
-fn allowed(module: &str, Sides { target, other, doubt, .. }: &Sides, replace: Option<&str>) -> Result<(), Failure> {
+fn allowed(
+    module: &str,
+    Sides {
+        target,
+        other,
+        doubt,
+        ..
+    }: &Sides,
+    replace: Option<&str>,
+) -> Result<(), Failure> {
     let what = format!("cannot take {target} for the good side of {module}");
     match (doubt, replace) {
         (_, Some(named)) if named != other => {
-            let why = format!("--replace names {named}, and the files that give way are those of {other}");
+            let why = format!(
+                "--replace names {named}, and the files that give way are those of {other}"
+            );
             Err(usage(what, why, &format!("use `--replace {other}`")))
         }
         (Some(doubt), None) => {
@@ -201,7 +303,11 @@ fn allowed(module: &str, Sides { target, other, doubt, .. }: &Sides, replace: Op
                 "if {other} has the good files: `understudy promote {module} --node {other} --accept first`; if {target} has them all the \
                  same: `understudy promote {module} --node {target} --accept first --replace {other}`"
             );
-            Err(refused(what, format!("{}; nothing was changed", doubt.reason), &cure))
+            Err(refused(
+                what,
+                format!("{}; nothing was changed", doubt.reason),
+                &cure,
+            ))
         }
         _ => Ok(()),
     }
@@ -217,39 +323,82 @@ mod tests {
     const DAY: u64 = 86_400;
 
     fn side(files: u64, bytes: u64, day: u64) -> Side {
-        let newest = (files > 0).then(|| rfc3339(SystemTime::UNIX_EPOCH + Duration::from_secs(day * DAY)));
-        Side { files, bytes, used_bytes: bytes, free_bytes: 1 << 40, newest, complete: true, ..Side::default() }
+        let newest =
+            (files > 0).then(|| rfc3339(SystemTime::UNIX_EPOCH + Duration::from_secs(day * DAY)));
+        Side {
+            files,
+            bytes,
+            used_bytes: bytes,
+            free_bytes: 1 << 40,
+            newest,
+            complete: true,
+            ..Side::default()
+        }
     }
 
     #[test]
     fn the_good_side_needs_no_further_word() {
         let good = side(1000, 1 << 30, 100);
-        for other in [side(0, 0, 0), Side { complete: true, missing: vec!["/srv".into()], ..Side::default() }, good.clone()] {
+        for other in [
+            side(0, 0, 0),
+            Side {
+                complete: true,
+                missing: vec!["/srv".into()],
+                ..Side::default()
+            },
+            good.clone(),
+        ] {
             assert_eq!(judge(&good, &other), None, "{other:?}");
         }
-        assert_eq!(judge(&side(0, 0, 0), &side(0, 0, 0)), None, "both begin empty");
+        assert_eq!(
+            judge(&side(0, 0, 0), &side(0, 0, 0)),
+            None,
+            "both begin empty"
+        );
         // A database at work since long, beside one that the distribution has just made.
         assert_eq!(judge(&good, &side(900, 40 << 20, 101)), None);
         // Two that it made, one after the other.
         let minutes = |side: Side, minutes: u64| Side {
-            newest: Some(rfc3339(SystemTime::UNIX_EPOCH + Duration::from_secs(100 * DAY + minutes * 60))),
+            newest: Some(rfc3339(
+                SystemTime::UNIX_EPOCH + Duration::from_secs(100 * DAY + minutes * 60),
+            )),
             ..side
         };
-        assert_eq!(judge(&minutes(side(900, 40 << 20, 0), 0), &minutes(side(901, 41 << 20, 0), 20)), None);
+        assert_eq!(
+            judge(
+                &minutes(side(900, 40 << 20, 0), 0),
+                &minutes(side(901, 41 << 20, 0), 20)
+            ),
+            None
+        );
     }
 
     #[test]
     fn the_emptier_or_older_one_does() {
         let good = side(1000, 1 << 30, 100);
         assert_eq!(judge(&side(0, 0, 0), &good), Some(Wrong::Empty));
-        assert_eq!(judge(&side(900, 40 << 20, 101), &good), Some(Wrong::Emptier), "newer, and yet not the one in use");
+        assert_eq!(
+            judge(&side(900, 40 << 20, 101), &good),
+            Some(Wrong::Emptier),
+            "newer, and yet not the one in use"
+        );
         assert_eq!(judge(&side(1000, 1 << 30, 98), &good), Some(Wrong::Older));
-        assert_eq!(judge(&side(2000, 1 << 20, 98), &good), Some(Wrong::Older), "more files, fewer bytes");
+        assert_eq!(
+            judge(&side(2000, 1 << 20, 98), &good),
+            Some(Wrong::Older),
+            "more files, fewer bytes"
+        );
     }
 
     #[test]
     fn what_was_not_counted_to_its_end_is_at_least_that_much() {
-        let (good, cut) = (side(1000, 1 << 30, 100), Side { complete: false, ..side(10, 10, 90) });
+        let (good, cut) = (
+            side(1000, 1 << 30, 100),
+            Side {
+                complete: false,
+                ..side(10, 10, 90)
+            },
+        );
         assert_eq!(judge(&cut, &good), None);
         assert_eq!(judge(&side(5, 5, 100), &cut), Some(Wrong::Emptier));
         assert_eq!(judge(&good, &cut), None);
@@ -257,7 +406,13 @@ mod tests {
 
     #[test]
     fn a_disk_without_room_for_both_is_told_before_anything_is_touched() {
-        let (good, full) = (side(1000, 1 << 30, 100), Side { free_bytes: 1 << 20, ..side(10, 1000, 1) });
+        let (good, full) = (
+            side(1000, 1 << 30, 100),
+            Side {
+                free_bytes: 1 << 20,
+                ..side(10, 1000, 1)
+            },
+        );
         assert_eq!(judge(&good, &full), Some(Wrong::NoRoom));
     }
 
@@ -265,12 +420,24 @@ mod tests {
     fn counted_is_what_would_be_replicated() {
         let temp = tempfile::tempdir().unwrap();
         let at = |path: &str| temp.path().join(path);
-        for path in ["a/b", "cache/big", ".understudy/identity", "lost+found/x", "c"] {
+        for path in [
+            "a/b",
+            "cache/big",
+            ".understudy/identity",
+            "lost+found/x",
+            "c",
+        ] {
             fs::create_dir_all(at(path).parent().unwrap()).unwrap();
             fs::write(at(path), "four").unwrap();
         }
         let exclude = ["/cache".to_owned()];
-        let found = count([(temp.path(), &exclude[..]), (Path::new("/nonexistent/x"), &[])].into_iter());
+        let found = count(
+            [
+                (temp.path(), &exclude[..]),
+                (Path::new("/nonexistent/x"), &[]),
+            ]
+            .into_iter(),
+        );
         assert_eq!((found.files, found.bytes, found.complete), (2, 8, true));
         assert_eq!(found.missing, [PathBuf::from("/nonexistent/x")]);
         assert!(found.newest.is_some() && found.free_bytes > 0);
@@ -279,14 +446,44 @@ mod tests {
     #[test]
     fn the_doubtful_side_needs_the_other_ones_name() {
         let ask = |doubt: Option<&str>, replace| {
-            let doubt = doubt.map(|reason| Doubt { reason: reason.into(), reason_code: "empty".into() });
-            allowed("db", &Sides { schema: SCHEMA, target: "a".into(), other: "b".into(), sides: Vec::new(), doubt }, replace)
+            let doubt = doubt.map(|reason| Doubt {
+                reason: reason.into(),
+                reason_code: "empty".into(),
+            });
+            allowed(
+                "db",
+                &Sides {
+                    schema: SCHEMA,
+                    target: "a".into(),
+                    other: "b".into(),
+                    sides: Vec::new(),
+                    doubt,
+                },
+                replace,
+            )
         };
-        assert!(ask(None, None).is_ok() && ask(None, Some("b")).is_ok() && ask(Some("a has nothing"), Some("b")).is_ok());
+        assert!(
+            ask(None, None).is_ok()
+                && ask(None, Some("b")).is_ok()
+                && ask(Some("a has nothing"), Some("b")).is_ok()
+        );
         let refused = ask(Some("a has nothing"), None).unwrap_err();
         assert_eq!(refused.kind, FailureKind::Refused);
-        assert!(refused.cure.contains("`understudy promote db --node b --accept first`"), "{refused}");
-        assert!(refused.cure.contains("`understudy promote db --node a --accept first --replace b`"), "{refused}");
-        assert_eq!(ask(Some("a has nothing"), Some("a")).unwrap_err().kind, FailureKind::Usage);
+        assert!(
+            refused
+                .cure
+                .contains("`understudy promote db --node b --accept first`"),
+            "{refused}"
+        );
+        assert!(
+            refused
+                .cure
+                .contains("`understudy promote db --node a --accept first --replace b`"),
+            "{refused}"
+        );
+        assert_eq!(
+            ask(Some("a has nothing"), Some("a")).unwrap_err().kind,
+            FailureKind::Usage
+        );
     }
 }

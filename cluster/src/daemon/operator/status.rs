@@ -28,7 +28,10 @@ const ENGINE: Duration = Duration::from_secs(2);
 
 /// Everything, from memory: of what is kept, the newest.
 pub fn brief(node: &Node) -> ClusterStatus {
-    of(node, None, |handle, on_board| api::ModuleStatus { kept: kept(node, handle, None), ..shown(node, handle, on_board) })
+    of(node, None, |handle, on_board| api::ModuleStatus {
+        kept: kept(node, handle, None),
+        ..shown(node, handle, on_board)
+    })
 }
 
 /// What [`brief`] is made of, cheap to get: while it stays the same, that tells nothing new.
@@ -47,7 +50,10 @@ pub fn sources(node: &Node) -> Sources {
     let mut nodes = nodes(node);
     steady(&mut nodes);
     // A long silence is told anew each minute.
-    nodes.iter_mut().flat_map(|node| &mut node.networks).for_each(|network| network.silence_seconds = network.silence_seconds.min(60.0));
+    nodes
+        .iter_mut()
+        .flat_map(|node| &mut node.networks)
+        .for_each(|network| network.silence_seconds = network.silence_seconds.min(60.0));
     Sources {
         changes: node.status_store.changes(),
         nodes,
@@ -59,12 +65,19 @@ pub fn sources(node: &Node) -> Sources {
 
 /// Takes away what moves while nothing changes.
 pub fn steady(nodes: &mut [api::NodeStatus]) {
-    let up = nodes.iter_mut().flat_map(|node| &mut node.networks).filter(|network| network.state == "up");
+    let up = nodes
+        .iter_mut()
+        .flat_map(|node| &mut node.networks)
+        .filter(|network| network.state == "up");
     up.for_each(|network| network.silence_seconds = 0.0);
 }
 
 fn warnings(node: &Node) -> Vec<api::Warning> {
-    [node::program(&node.home.program), node::room(&node.home.state, &node.home.run)].concat()
+    [
+        node::program(&node.home.program),
+        node::room(&node.home.state, &node.home.run),
+    ]
+    .concat()
 }
 
 /// Everything, or one module, as its engines say it.
@@ -80,17 +93,28 @@ pub fn whole(node: &Node, only: Option<&str>) -> ClusterStatus {
     })
 }
 
-fn of(node: &Node, only: Option<&str>, module: impl Fn(&Handle, &Shown) -> api::ModuleStatus) -> ClusterStatus {
+fn of(
+    node: &Node,
+    only: Option<&str>,
+    module: impl Fn(&Handle, &Shown) -> api::ModuleStatus,
+) -> ClusterStatus {
     let (_, own) = node.status_store.all();
     let handles: Vec<Handle> = node.modules.read().values().cloned().collect();
-    let wanted = handles.iter().filter(|handle| only.is_none_or(|name| name == handle.module.name));
+    let wanted = handles
+        .iter()
+        .filter(|handle| only.is_none_or(|name| name == handle.module.name));
     let mut whole = ClusterStatus {
         schema: SCHEMA,
         cluster: node.cluster.name.clone(),
         node: node.name().to_owned(),
         version: node.version.clone(),
         config_digest: node.digest.read().clone(),
-        modules: wanted.filter_map(|handle| own.get(&handle.module.name).map(|shown| module(handle, shown))).collect(),
+        modules: wanted
+            .filter_map(|handle| {
+                own.get(&handle.module.name)
+                    .map(|shown| module(handle, shown))
+            })
+            .collect(),
         nodes: nodes(node),
         quorum: quorum(node),
         warnings: warnings(node),
@@ -106,23 +130,42 @@ fn of(node: &Node, only: Option<&str>, module: impl Fn(&Handle, &Shown) -> api::
 /// What a module has come to, without asking anybody.
 pub fn judged(node: &Node, name: &str) -> Option<(api::ModuleStatus, Verdict)> {
     let handle = node.module(name)?;
-    let module = shown(node, &handle, &Shown { facts: None, snapshot: node.status_store.own(name)? });
+    let module = shown(
+        node,
+        &handle,
+        &Shown {
+            facts: None,
+            snapshot: node.status_store.own(name)?,
+        },
+    );
     let verdict = judge(&module, &quorum(node), SystemTime::now());
     Some((module, verdict))
 }
 
 fn quorum(node: &Node) -> api::QuorumStatus {
     let quorum = node.quorum();
-    api::QuorumStatus { kind: quorum.name().into(), words: quorum.words().into(), meant: Some(node.cluster.quorum.is_some()) }
+    api::QuorumStatus {
+        kind: quorum.name().into(),
+        words: quorum.words().into(),
+        meant: Some(node.cluster.quorum.is_some()),
+    }
 }
 
 /// A daemon that has just started may get a node's status before the first heartbeat that counts: that node is not gone.
 fn is_reachable(node: &Node, id: NodeId) -> bool {
-    match node.beats.get().map_or(Presence::Unknown, |beats| beats.presence(id)) {
+    match node
+        .beats
+        .get()
+        .map_or(Presence::Unknown, |beats| beats.presence(id))
+    {
         Presence::Heard => true,
         Presence::Lost => false,
         Presence::Unknown => {
-            id == node.me || node.status_store.other(id).is_some_and(|said| said.at.elapsed() < node.cluster.profile.promote)
+            id == node.me
+                || node
+                    .status_store
+                    .other(id)
+                    .is_some_and(|said| said.at.elapsed() < node.cluster.profile.promote)
         }
     }
 }
@@ -131,7 +174,10 @@ fn nodes(node: &Node) -> Vec<api::NodeStatus> {
     let one = |id: NodeId, name: &str| {
         let own = id == node.me;
         let beats = node.beats.get();
-        let links = beats.filter(|_| !own).map(|beats| beats.links(id)).unwrap_or_default();
+        let links = beats
+            .filter(|_| !own)
+            .map(|beats| beats.links(id))
+            .unwrap_or_default();
         let network = |link: &crate::net::beats::LinkView| api::NetworkStatus {
             network: link.network.into(),
             state: format!("{:?}", link.state).to_lowercase(),
@@ -141,12 +187,24 @@ fn nodes(node: &Node) -> Vec<api::NodeStatus> {
         api::NodeStatus {
             node: name.to_owned(),
             reachable: is_reachable(node, id),
-            version: if own { Some(node.version.clone()) } else { other.as_ref().map(|other| other.version.clone()) },
-            config_digest: if own { Some(node.digest.read().clone()) } else { other.map(|other| other.config_digest.clone()) },
+            version: if own {
+                Some(node.version.clone())
+            } else {
+                other.as_ref().map(|other| other.version.clone())
+            },
+            config_digest: if own {
+                Some(node.digest.read().clone())
+            } else {
+                other.map(|other| other.config_digest.clone())
+            },
             networks: links.iter().map(network).collect(),
         }
     };
-    node.cluster.nodes.iter().map(|member| one(member.id, &member.name)).collect()
+    node.cluster
+        .nodes
+        .iter()
+        .map(|member| one(member.id, &member.name))
+        .collect()
 }
 
 /// What is on the status store.
@@ -158,7 +216,11 @@ fn shown(node: &Node, handle: &Handle, on_board: &Shown) -> api::ModuleStatus {
         kind: kind(module.kind).to_owned(),
         node: node.name().to_owned(),
         here: snapshot.here.clone(),
-        nodes: module.nodes.iter().map(|&id| on_node(node, id, &module.name, on_board)).collect(),
+        nodes: module
+            .nodes
+            .iter()
+            .map(|&id| on_node(node, id, &module.name, on_board))
+            .collect(),
         resync: snapshot.resync.clone(),
         can_fail_over: can_fail_over(node, handle, on_board),
         virtual_ips: addresses(node, handle, on_board),
@@ -166,19 +228,32 @@ fn shown(node: &Node, handle: &Handle, on_board: &Shown) -> api::ModuleStatus {
         checks: snapshot.checks.clone(),
         failover: snapshot.failover_on,
         checks_on: snapshot.checks_on,
-        directories: module.replicate.iter().map(|replicate| replicate.directory.clone()).collect(),
+        directories: module
+            .replicate
+            .iter()
+            .map(|replicate| replicate.directory.clone())
+            .collect(),
         directory_states: snapshot.directories.clone(),
         farm: node.farm_status(&module.name),
         ..api::ModuleStatus::default()
     };
     if let Some(there) = checks_elsewhere(node, &value) {
         // What fails here may keep this node from taking over.
-        value.checks = there.into_iter().chain(value.checks.into_iter().filter(|check| check.ok == Some(false))).collect();
+        value.checks = there
+            .into_iter()
+            .chain(
+                value
+                    .checks
+                    .into_iter()
+                    .filter(|check| check.ok == Some(false)),
+            )
+            .collect();
     }
     if value.can_fail_over.reason_code == "other_configuration" {
         for on in value.nodes.iter_mut().filter(|on| on.state == "SECOND") {
             on.readiness = Readiness::NotReady;
-            on.reason = "has everything, but would run the module with another configuration".into();
+            on.reason =
+                "has everything, but would run the module with another configuration".into();
             on.reason_code = "other_configuration".into();
         }
     }
@@ -187,10 +262,21 @@ fn shown(node: &Node, handle: &Handle, on_board: &Shown) -> api::ModuleStatus {
 
 /// Of the node that serves, unless this one does.
 fn checks_elsewhere(node: &Node, module: &api::ModuleStatus) -> Option<Vec<api::CheckStatus>> {
-    let name = &module.leader().filter(|_| !module.on(node.name()).is_some_and(OnNode::leads))?.node;
+    let name = &module
+        .leader()
+        .filter(|_| !module.on(node.name()).is_some_and(OnNode::leads))?
+        .node;
     let other = node.status_store.other(node.cluster.node(name)?.id)?;
     let checks = &other.modules.get(&module.name)?.snapshot.checks;
-    Some(checks.iter().map(|check| api::CheckStatus { node: Some(name.clone()), ..check.clone() }).collect())
+    Some(
+        checks
+            .iter()
+            .map(|check| api::CheckStatus {
+                node: Some(name.clone()),
+                ..check.clone()
+            })
+            .collect(),
+    )
 }
 
 fn kind(kind: ModuleKind) -> &'static str {
@@ -204,10 +290,20 @@ fn kind(kind: ModuleKind) -> &'static str {
 fn on_node(node: &Node, id: NodeId, module: &str, own: &Shown) -> OnNode {
     let other = node.status_store.other(id);
     let reachable = is_reachable(node, id);
-    let snapshot =
-        if id == node.me { Some(&own.snapshot) } else { other.as_ref().and_then(|other| Some(&other.modules.get(module)?.snapshot)) };
+    let snapshot = if id == node.me {
+        Some(&own.snapshot)
+    } else {
+        other
+            .as_ref()
+            .and_then(|other| Some(&other.modules.get(module)?.snapshot))
+    };
     let mut said_last = snapshot.map_or_else(
-        || Standing { state: "STOP".into(), reason: "nothing is known of it".into(), reason_code: "unknown".into(), ..Standing::default() },
+        || Standing {
+            state: "STOP".into(),
+            reason: "nothing is known of it".into(),
+            reason_code: "unknown".into(),
+            ..Standing::default()
+        },
         |snapshot| snapshot.here.clone(),
     );
     if let (Some(snapshot), false) = (snapshot, reachable) {
@@ -216,45 +312,78 @@ fn on_node(node: &Node, id: NodeId, module: &str, own: &Shown) -> OnNode {
         said_last.reason_code = "unreachable".into();
     }
     // What it runs, which need not be what its files say.
-    let running = snapshot.map(|snapshot| snapshot.config.clone()).filter(|config| !config.is_empty());
-    let own_digest = || node.module(module).map_or_else(String::new, |handle| handle.module.digest.clone());
+    let running = snapshot
+        .map(|snapshot| snapshot.config.clone())
+        .filter(|config| !config.is_empty());
+    let own_digest = || {
+        node.module(module)
+            .map_or_else(String::new, |handle| handle.module.digest.clone())
+    };
     OnNode {
         node: node.cluster.name_of(id).to_owned(),
         said_last,
         reachable,
         silent_since: node.status_store.silent_since(id).map(rfc3339),
-        version: if id == node.me { Some(node.version.clone()) } else { other.as_ref().map(|other| other.version.clone()) },
+        version: if id == node.me {
+            Some(node.version.clone())
+        } else {
+            other.as_ref().map(|other| other.version.clone())
+        },
         config_digest: if id == node.me {
             Some(own_digest())
         } else {
-            running.or_else(|| other.as_ref().and_then(|other| other.digests.get(module).cloned()))
+            running.or_else(|| {
+                other
+                    .as_ref()
+                    .and_then(|other| other.digests.get(module).cloned())
+            })
         },
-        alike: snapshot.map(|snapshot| snapshot.alike.clone()).unwrap_or_default(),
+        alike: snapshot
+            .map(|snapshot| snapshot.alike.clone())
+            .unwrap_or_default(),
     }
 }
 
 /// Of the node that serves, wherever that is, unless the other one knows that it could not.
 fn can_fail_over(node: &Node, handle: &Handle, own: &Shown) -> api::CanFailOver {
     let leads = |shown: &Snapshot| matches!(shown.state.as_str(), "PRIM" | "ALONE");
-    let peer = handle.peer_of(node.me).and_then(|id| node.status_store.other(id));
-    let there = peer.and_then(|other| other.modules.get(&handle.module.name).map(|shown| shown.snapshot.clone()));
+    let peer = handle
+        .peer_of(node.me)
+        .and_then(|id| node.status_store.other(id));
+    let there = peer.and_then(|other| {
+        other
+            .modules
+            .get(&handle.module.name)
+            .map(|shown| shown.snapshot.clone())
+    });
     let (one, other) = match there {
-        Some(there) if leads(&there) && !leads(&own.snapshot) => (there, Some(own.snapshot.clone())),
+        Some(there) if leads(&there) && !leads(&own.snapshot) => {
+            (there, Some(own.snapshot.clone()))
+        }
         there => (own.snapshot.clone(), there),
     };
-    let cannot =
-        other.map(|other| other.can_fail_over).filter(|other| one.can_fail_over.now && other.reason_code == api::CanFailOver::CANNOT_ASK);
+    let cannot = other
+        .map(|other| other.can_fail_over)
+        .filter(|other| one.can_fail_over.now && other.reason_code == api::CanFailOver::CANNOT_ASK);
     cannot.unwrap_or(one.can_fail_over)
 }
 
 fn addresses(node: &Node, handle: &Handle, own: &Shown) -> Vec<Address> {
     let addressed = |other: &super::super::status_store::RemoteStatus| {
-        other.modules.get(&handle.module.name).is_some_and(|shown| shown.snapshot.addressed)
+        other
+            .modules
+            .get(&handle.module.name)
+            .is_some_and(|shown| shown.snapshot.addressed)
     };
     let holder = if own.snapshot.addressed {
         Some(node.me)
     } else {
-        handle.module.nodes.iter().copied().find(|&id| node.status_store.other(id).as_deref().is_some_and(addressed))
+        handle.module.nodes.iter().copied().find(|&id| {
+            node.status_store
+                .other(id)
+                .as_deref()
+                .is_some_and(addressed)
+        })
     };
     let one = |address: &crate::config::VirtualIp| Address {
         name: address.name.clone(),
@@ -271,14 +400,23 @@ fn lag(node: &Node, handle: &Handle, own: &Shown) -> Option<Lag> {
         return None;
     }
     let counters = super::engines::status(node, &handle.module, ENGINE)?.counters;
-    Some(Lag { bytes: *counters.get("on_way_bytes")?, seconds: *counters.get("on_way_milliseconds")? as f64 / 1000.0 })
+    Some(Lag {
+        bytes: *counters.get("on_way_bytes")?,
+        seconds: *counters.get("on_way_milliseconds")? as f64 / 1000.0,
+    })
 }
 
 /// Wherever the module serves.
 pub fn lag_of_leader(node: &Node, name: &str) -> Option<Lag> {
     let leader = node.cluster.node(&judged(node, name)?.0.leader()?.node)?.id;
-    let question = crate::api::Request::Status { module: Some(name.to_owned()) };
-    let mut status = if leader == node.me { whole(node, Some(name)) } else { super::ask_within(node, leader, &question, ENGINE).ok()? };
+    let question = crate::api::Request::Status {
+        module: Some(name.to_owned()),
+    };
+    let mut status = if leader == node.me {
+        whole(node, Some(name))
+    } else {
+        super::ask_within(node, leader, &question, ENGINE).ok()?
+    };
     status.modules.pop()?.lag
 }
 
@@ -295,12 +433,27 @@ fn engine_kept(node: &Node, handle: &Handle) -> Option<Kept> {
 fn kept(node: &Node, handle: &Handle, engine: Option<&Kept>) -> Vec<KeptTree> {
     let on = |&id: &NodeId| {
         let name = &handle.module.name;
-        let told = || node.status_store.other(id).and_then(|other| Some(other.modules.get(name)?.snapshot.kept.clone()));
-        let own = || engine.map(|engine| engine.kept.clone()).or_else(|| Some(node.status_store.own(name)?.kept));
+        let told = || {
+            node.status_store
+                .other(id)
+                .and_then(|other| Some(other.modules.get(name)?.snapshot.kept.clone()))
+        };
+        let own = || {
+            engine
+                .map(|engine| engine.kept.clone())
+                .or_else(|| Some(node.status_store.own(name)?.kept))
+        };
         let trees = if id == node.me { own() } else { told() };
         let name = node.cluster.name_of(id).to_owned();
         // Names of files are data: a status goes to monitoring systems and into the support file.
-        trees.unwrap_or_default().into_iter().map(move |tree| KeptTree { node: Some(name.clone()), newest_files: Vec::new(), ..tree })
+        trees
+            .unwrap_or_default()
+            .into_iter()
+            .map(move |tree| KeptTree {
+                node: Some(name.clone()),
+                newest_files: Vec::new(),
+                ..tree
+            })
     };
     handle.module.nodes.iter().flat_map(on).collect()
 }
@@ -309,7 +462,11 @@ fn kept(node: &Node, handle: &Handle, engine: Option<&Kept>) -> Vec<KeptTree> {
 fn consistent(engine: Option<Kept>, handle: &Handle) -> Option<consistent::Shown> {
     match engine {
         Some(answer) => answer.consistent,
-        None => handle.module.replicate.first().and_then(|one| consistent::shown_in(&one.directory)),
+        None => handle
+            .module
+            .replicate
+            .first()
+            .and_then(|one| consistent::shown_in(&one.directory)),
     }
 }
 
@@ -318,11 +475,19 @@ const TAIL: usize = 256 * 1024;
 /// Most bytes of the ends of all files together: an answer has to fit into one line of the control socket.
 const TAILS: usize = 512 * 1024;
 /// What is told of the system.
-const SYSTEM: [&str; 4] = ["/proc/mounts", "/proc/meminfo", "/proc/loadavg", "/proc/version"];
+const SYSTEM: [&str; 4] = [
+    "/proc/mounts",
+    "/proc/meminfo",
+    "/proc/loadavg",
+    "/proc/version",
+];
 
 /// Names of files and their content.
 pub fn support(node: &Node) -> Bundle {
-    let mut files = vec![file("status.json", &serde_json::to_string_pretty(&whole(node, None)).unwrap_or_default())];
+    let mut files = vec![file(
+        "status.json",
+        &serde_json::to_string_pretty(&whole(node, None)).unwrap_or_default(),
+    )];
     if let Ok(text) = std::fs::read_to_string(node.config.join("cluster.toml")) {
         files.push(file("cluster.toml", &redact(&text)));
     }
@@ -333,24 +498,39 @@ pub fn support(node: &Node) -> Bundle {
         if let Ok(text) = std::fs::read_to_string(handle.module.folder.join("module.toml")) {
             files.push(file(&format!("modules/{name}/module.toml"), &redact(&text)));
         }
-        files.push(tail(&format!("log/{name}.log"), &node.status_store.log_file(name), most));
+        files.push(tail(
+            &format!("log/{name}.log"),
+            &node.status_store.log_file(name),
+            most,
+        ));
         let mut engines = handle.module.engines();
         if engines.is_empty() {
             engines.push(name.clone());
         }
         let share = most / engines.len();
         for engine in engines {
-            files.push(tail(&format!("engine/{engine}.log"), &node.home.log(&engine), share));
+            files.push(tail(
+                &format!("engine/{engine}.log"),
+                &node.home.log(&engine),
+                share,
+            ));
         }
     }
     for name in SYSTEM {
         files.push(tail(name.trim_start_matches('/'), Path::new(name), most));
     }
-    Bundle { schema: SCHEMA, node: node.name().to_owned(), files }
+    Bundle {
+        schema: SCHEMA,
+        node: node.name().to_owned(),
+        files,
+    }
 }
 
 fn file(name: &str, text: &str) -> TextFile {
-    TextFile { name: name.to_owned(), text: text.to_owned() }
+    TextFile {
+        name: name.to_owned(),
+        text: text.to_owned(),
+    }
 }
 
 fn tail(name: &str, path: &Path, most: usize) -> TextFile {
@@ -368,9 +548,13 @@ pub fn redact(text: &str) -> String {
             variables = trimmed.starts_with("[variables]");
         }
         let key = trimmed.split('=').next().unwrap_or_default().to_lowercase();
-        let secret = ["password", "secret", "token", "webhook", "mail_server"].iter().any(|word| key.contains(word));
+        let secret = ["password", "secret", "token", "webhook", "mail_server"]
+            .iter()
+            .any(|word| key.contains(word));
         match line.split_once('=') {
-            Some((key, _)) if (variables || secret) && !trimmed.starts_with('#') => format!("{key}= \"(removed)\""),
+            Some((key, _)) if (variables || secret) && !trimmed.starts_with('#') => {
+                format!("{key}= \"(removed)\"")
+            }
             _ => line.to_owned(),
         }
     };
@@ -393,21 +577,54 @@ pub fn tell_news(node: &Arc<Node>) -> io::Result<()> {
             thread::sleep(LOOK);
         }
     };
-    thread::Builder::new().name("news".to_owned()).spawn(look).map(drop)
+    thread::Builder::new()
+        .name("news".to_owned())
+        .spawn(look)
+        .map(drop)
 }
 
 fn look(node: &Node, known: &mut BTreeMap<String, Telling>) {
     let names: Vec<String> = node.modules.read().keys().cloned().collect();
     known.retain(|name, _| names.contains(name));
     for name in names {
-        let Some((module, verdict)) = judged(node, &name) else { continue };
-        let serving: Vec<&str> = module.nodes.iter().filter(|on| on.serves()).map(|on| on.node.as_str()).collect();
+        let Some((module, verdict)) = judged(node, &name) else {
+            continue;
+        };
+        let serving: Vec<&str> = module
+            .nodes
+            .iter()
+            .filter(|on| on.serves())
+            .map(|on| on.node.as_str())
+            .collect();
         // Of a farm, which of its servers are up is no move.
-        let place = if module.is_mirror() { serving.join(" ") } else { String::new() };
-        let Some(news) = known.entry(name.clone()).or_default().see(&verdict, &place, Instant::now()) else { continue };
-        let speaker = serving.first().copied().or_else(|| module.nodes.iter().find(|on| on.reachable).map(|on| on.node.as_str()));
+        let place = if module.is_mirror() {
+            serving.join(" ")
+        } else {
+            String::new()
+        };
+        let Some(news) =
+            known
+                .entry(name.clone())
+                .or_default()
+                .see(&verdict, &place, Instant::now())
+        else {
+            continue;
+        };
+        let speaker = serving.first().copied().or_else(|| {
+            module
+                .nodes
+                .iter()
+                .find(|on| on.reachable)
+                .map(|on| on.node.as_str())
+        });
         if speaker == Some(node.name()) {
-            node.notify.tell(&Notice { cluster: node.cluster.name.clone(), node: node.name().to_owned(), module: name, news, verdict });
+            node.notify.tell(&Notice {
+                cluster: node.cluster.name.clone(),
+                node: node.name().to_owned(),
+                module: name,
+                news,
+                verdict,
+            });
         }
     }
 }
@@ -418,8 +635,7 @@ mod tests {
 
     #[test]
     fn secrets_are_removed_and_the_rest_stays() {
-        let text =
-            "[application]\nstart = \"start\"\n[variables]\nPORT = \"5432\"\n[notify]\nwebhook = \"http://u:p@h\"\ncommand = [\"c\"]";
+        let text = "[application]\nstart = \"start\"\n[variables]\nPORT = \"5432\"\n[notify]\nwebhook = \"http://u:p@h\"\ncommand = [\"c\"]";
         let redacted = redact(text);
         assert!(!redacted.contains("5432") && !redacted.contains("u:p"));
         assert!(redacted.contains("start = \"start\"") && redacted.contains("command"));

@@ -43,10 +43,23 @@ pub struct Standalone {
 
 impl Standalone {
     /// Stopped, until it is told otherwise.
-    pub fn new(node: &Arc<Node>, module: &Arc<Module>, inputs: Sender<Mail>) -> Result<Standalone, String> {
+    pub fn new(
+        node: &Arc<Node>,
+        module: &Arc<Module>,
+        inputs: Sender<Mail>,
+    ) -> Result<Standalone, String> {
         let words = |why: std::io::Error| why.to_string();
-        let app = ApplicationRunner::new(parts::application(node, module, Arc::default()), parts::app_report(&inputs)).map_err(words)?;
-        let checks = Checks::start(module.checks.clone(), parts::checks(node, module), parts::check_report(&inputs)).map_err(words)?;
+        let app = ApplicationRunner::new(
+            parts::application(node, module, Arc::default()),
+            parts::app_report(&inputs),
+        )
+        .map_err(words)?;
+        let checks = Checks::start(
+            module.checks.clone(),
+            parts::checks(node, module),
+            parts::check_report(&inputs),
+        )
+        .map_err(words)?;
         let farm = Part::of(node, module);
         let machine = ServiceMachine::new(module.application.as_ref(), node.now());
         Ok(Standalone {
@@ -78,7 +91,10 @@ impl Standalone {
             }
             self.feed(ServiceEvent::Tick);
             if let Some(farm) = &self.farm {
-                farm.tick(self.machine.runs() && self.replaced.is_none(), self.machine.serves());
+                farm.tick(
+                    self.machine.runs() && self.replaced.is_none(),
+                    self.machine.serves(),
+                );
             }
             self.publish();
         }
@@ -96,7 +112,11 @@ impl Standalone {
             Mail::App(AppEvent::Failed(why)) => self.feed(ServiceEvent::AppFailed(why)),
             Mail::App(AppEvent::Stopped) => self.feed(ServiceEvent::AppStopped),
             Mail::App(AppEvent::StillHeld(who)) => {
-                self.status_store.note(&self.module.name, &format!("cannot be killed: {who}"), "still_held");
+                self.status_store.note(
+                    &self.module.name,
+                    &format!("cannot be killed: {who}"),
+                    "still_held",
+                );
                 self.feed(ServiceEvent::AppStopped);
             }
             Mail::Check(event) => self.check(event),
@@ -108,15 +128,17 @@ impl Standalone {
                 let _ = answer.send(done);
             }
             Mail::Passing(command, answer) => drop(answer.send(self.command(command))),
-            Mail::Try(command, answer) => drop(answer.send(self.foresee(command).map(|words| (words, "")))),
+            Mail::Try(command, answer) => {
+                drop(answer.send(self.foresee(command).map(|words| (words, ""))))
+            }
             Mail::Checks(on) => {
                 self.checks_on = on;
                 self.checks.set_enabled(on);
             }
             Mail::Depends(missing) if missing != self.missing => {
-                let event = missing
-                    .clone()
-                    .map_or(ServiceEvent::Well, |name| ServiceEvent::Wait(format!("depends on {name}, which does not serve here")));
+                let event = missing.clone().map_or(ServiceEvent::Well, |name| {
+                    ServiceEvent::Wait(format!("depends on {name}, which does not serve here"))
+                });
                 self.missing = missing;
                 self.feed(event);
             }
@@ -141,17 +163,35 @@ impl Standalone {
 
     fn check(&mut self, event: CheckEvent) {
         match event {
-            CheckEvent::Failed { name, on_failure, why } => {
-                self.status_store.note(&self.module.name, &format!("check {name} fails: {why}"), "check_failed");
+            CheckEvent::Failed {
+                name,
+                on_failure,
+                why,
+            } => {
+                self.status_store.note(
+                    &self.module.name,
+                    &format!("check {name} fails: {why}"),
+                    "check_failed",
+                );
                 match on_failure {
                     // Nobody else could have it: the other servers of a farm serve anyway.
-                    FailurePolicy::Restart | FailurePolicy::Failover => self.feed(ServiceEvent::AppFailed(format!("check {name}: {why}"))),
-                    FailurePolicy::Stop => self.feed(ServiceEvent::Give(format!("check {name} fails: {why}"))),
-                    FailurePolicy::Wait => self.feed(ServiceEvent::Wait(format!("check {name} fails: {why}"))),
+                    FailurePolicy::Restart | FailurePolicy::Failover => {
+                        self.feed(ServiceEvent::AppFailed(format!("check {name}: {why}")))
+                    }
+                    FailurePolicy::Stop => {
+                        self.feed(ServiceEvent::Give(format!("check {name} fails: {why}")))
+                    }
+                    FailurePolicy::Wait => {
+                        self.feed(ServiceEvent::Wait(format!("check {name} fails: {why}")))
+                    }
                     FailurePolicy::Log => {}
                 }
             }
-            CheckEvent::Passed { name } => self.status_store.note(&self.module.name, &format!("check {name} passes again"), "check_passed"),
+            CheckEvent::Passed { name } => self.status_store.note(
+                &self.module.name,
+                &format!("check {name} passes again"),
+                "check_passed",
+            ),
             CheckEvent::Well => self.feed(ServiceEvent::Well),
         }
     }
@@ -165,7 +205,9 @@ impl Standalone {
     fn foresee(&self, command: Command) -> Result<String, Refusal> {
         let mut machine = self.machine.clone();
         let steps = machine.on(self.node.now(), wanted(command)?);
-        Ok(steps.first().map_or_else(|| "nothing changes".to_owned(), |step| step.reason.clone()))
+        Ok(steps
+            .first()
+            .map_or_else(|| "nothing changes".to_owned(), |step| step.reason.clone()))
     }
 
     fn feed(&mut self, event: ServiceEvent) {
@@ -207,11 +249,18 @@ impl Standalone {
             return;
         }
         self.shown = Some(now);
-        self.node.tell_step(&self.module.name, state_event(step.state, &step.reason, step.code, String::new()));
+        self.node.tell_step(
+            &self.module.name,
+            state_event(step.state, &step.reason, step.code, String::new()),
+        );
     }
 
     fn publish(&mut self) {
-        let kind = if self.farm.is_some() { "farm" } else { "service" };
+        let kind = if self.farm.is_some() {
+            "farm"
+        } else {
+            "service"
+        };
         let (reason, code) = self.machine.reason();
         let drained = self.farm.as_ref().is_some_and(|farm| farm.drained());
         let readiness = match self.machine.state() {
@@ -220,10 +269,21 @@ impl Standalone {
             "STOP" | "WAIT" => Readiness::NotReady,
             _ => Readiness::Transient,
         };
-        let (reason, code) = if drained && self.machine.serves() { ("drained: takes no new clients", "drained") } else { (reason, code) };
-        let (reason, code) = self.replaced.as_deref().map_or((reason, code), |words| (words, "replaced"));
+        let (reason, code) = if drained && self.machine.serves() {
+            ("drained: takes no new clients", "drained")
+        } else {
+            (reason, code)
+        };
+        let (reason, code) = self
+            .replaced
+            .as_deref()
+            .map_or((reason, code), |words| (words, "replaced"));
         let mut snapshot = Snapshot::plain(kind, self.machine.state(), readiness, reason, code);
-        snapshot.checks = if self.module.checks.is_empty() { Vec::new() } else { checks_shown(&self.checks) };
+        snapshot.checks = if self.module.checks.is_empty() {
+            Vec::new()
+        } else {
+            checks_shown(&self.checks)
+        };
         snapshot.checks_on = self.checks_on;
         snapshot.addressed = self.farm.as_ref().is_some_and(|farm| farm.answers());
         self.node.publish(&self.module.name, snapshot, None);
@@ -237,7 +297,9 @@ fn wanted(command: Command) -> Result<ServiceEvent, Refusal> {
         Command::Restart => Ok(ServiceEvent::Restart),
         Command::Reset => Ok(ServiceEvent::Reset),
         Command::Failover(_) => Ok(ServiceEvent::Tick),
-        Command::Swap | Command::Promote(_) => Err("only a mirror has a primary and a secondary".into()),
+        Command::Swap | Command::Promote(_) => {
+            Err("only a mirror has a primary and a secondary".into())
+        }
     }
 }
 
@@ -260,8 +322,18 @@ impl Part {
         let settings = module.farm_settings(&node.cluster)?;
         let drained = Mutex::new(node.status_store.desired(&module.name).drained);
         let (node, module) = (node.clone(), module.clone());
-        let part = Arc::new(Part { node, module, settings, farm: Mutex::new(None), drained, trouble: Mutex::new(None) });
-        part.node.farms.lock().insert(part.module.name.clone(), part.clone());
+        let part = Arc::new(Part {
+            node,
+            module,
+            settings,
+            farm: Mutex::new(None),
+            drained,
+            trouble: Mutex::new(None),
+        });
+        part.node
+            .farms
+            .lock()
+            .insert(part.module.name.clone(), part.clone());
         Some(part)
     }
 
@@ -281,7 +353,11 @@ impl Part {
         let beats = farm.tick(now);
         let notices = farm.notices();
         drop(place);
-        notices.iter().for_each(|words| self.node.status_store.note(&self.module.name, words, "farm_changed"));
+        notices.iter().for_each(|words| {
+            self.node
+                .status_store
+                .note(&self.module.name, words, "farm_changed")
+        });
         beats.iter().for_each(|bytes| self.send(bytes));
     }
 
@@ -299,7 +375,11 @@ impl Part {
                 let words = why.to_string();
                 let mut trouble = self.trouble.lock();
                 if trouble.as_ref() != Some(&words) {
-                    self.node.status_store.note(&self.module.name, &format!("the farm cannot begin here: {words}"), "farm_failed");
+                    self.node.status_store.note(
+                        &self.module.name,
+                        &format!("the farm cannot begin here: {words}"),
+                        "farm_failed",
+                    );
                     *trouble = Some(words);
                 }
                 None
@@ -311,7 +391,11 @@ impl Part {
         let last = farm.leave(self.node.now());
         self.send(&last);
         if let Err(why) = farm.stop() {
-            self.node.status_store.note(&self.module.name, &format!("the farm's rules could not be removed: {why}"), "farm_failed");
+            self.node.status_store.note(
+                &self.module.name,
+                &format!("the farm's rules could not be removed: {why}"),
+                "farm_failed",
+            );
         }
     }
 
@@ -327,7 +411,9 @@ impl Part {
         let mut packet = vec![name.len() as u8];
         packet.extend_from_slice(name);
         packet.extend_from_slice(bytes);
-        let Some(beats) = self.node.beats.get() else { return };
+        let Some(beats) = self.node.beats.get() else {
+            return;
+        };
         for &id in self.module.nodes.iter().filter(|&&id| id != self.node.me) {
             if let Err(why) = beats.send_farm(id, &packet) {
                 tracing::debug!(module = self.module.name, %why, "a beat of the farm was not sent");
@@ -365,28 +451,58 @@ impl Part {
 
     /// Whether this node answers for the addresses.
     pub fn answers(&self) -> bool {
-        let status = self.farm.lock().as_ref().map(|farm| farm.status(self.node.now()));
-        status.is_some_and(|status| status.servers.iter().any(|server| server.name == self.node.name() && server.answers_arp))
+        let status = self
+            .farm
+            .lock()
+            .as_ref()
+            .map(|farm| farm.status(self.node.now()));
+        status.is_some_and(|status| {
+            status
+                .servers
+                .iter()
+                .any(|server| server.name == self.node.name() && server.answers_arp)
+        })
     }
 }
 
 impl FarmPart for Part {
     fn status(&self) -> status::FarmOnNode {
-        let status = self.farm.lock().as_ref().map(|farm| farm.status(self.node.now()));
+        let status = self
+            .farm
+            .lock()
+            .as_ref()
+            .map(|farm| farm.status(self.node.now()));
         let trouble = self.trouble().or_else(|| status.as_ref()?.trouble.clone());
-        status::FarmOnNode { runs: status.is_some(), trouble, drained: self.drained(), map: status }
+        status::FarmOnNode {
+            runs: status.is_some(),
+            trouble,
+            drained: self.drained(),
+            map: status,
+        }
     }
 
     fn whose(&self, client: IpAddr, port: Option<u16>) -> Option<Vec<Whose>> {
-        self.farm.lock().as_ref().map(|farm| farm.whose(client, port))
+        self.farm
+            .lock()
+            .as_ref()
+            .map(|farm| farm.whose(client, port))
     }
 }
 
 /// A datagram of a farm on another node.
 pub fn farm_beat(node: &Node, from: NodeId, packet: &[u8]) {
-    let Some((&length, rest)) = packet.split_first() else { return };
-    let Some((name, bytes)) = rest.split_at_checked(usize::from(length)) else { return };
-    let Some(handle) = std::str::from_utf8(name).ok().and_then(|name| node.module(name)) else { return };
+    let Some((&length, rest)) = packet.split_first() else {
+        return;
+    };
+    let Some((name, bytes)) = rest.split_at_checked(usize::from(length)) else {
+        return;
+    };
+    let Some(handle) = std::str::from_utf8(name)
+        .ok()
+        .and_then(|name| node.module(name))
+    else {
+        return;
+    };
     // One that is lost is followed by the next.
     let _ = handle.inputs.try_send(Mail::FarmBeat(from, bytes.to_vec()));
 }

@@ -155,15 +155,22 @@ impl ServiceMachine {
     fn take(&mut self, event: ServiceEvent) -> Option<ServiceStep> {
         let runs = matches!(self.phase, ServicePhase::Starting | ServicePhase::Up);
         match event {
-            ServiceEvent::Start if self.phase == ServicePhase::Stopped => Some(match self.waits.clone() {
-                Some(why) => self.go(ServicePhase::Waiting, vec![], &why, "check_waits"),
-                None => self.begin("the application starts", "starting_application"),
-            }),
-            ServiceEvent::Found if self.phase == ServicePhase::Stopped => {
-                Some(self.go(ServicePhase::Up, vec![], "found running by a daemon that started anew", "found"))
+            ServiceEvent::Start if self.phase == ServicePhase::Stopped => {
+                Some(match self.waits.clone() {
+                    Some(why) => self.go(ServicePhase::Waiting, vec![], &why, "check_waits"),
+                    None => self.begin("the application starts", "starting_application"),
+                })
             }
+            ServiceEvent::Found if self.phase == ServicePhase::Stopped => Some(self.go(
+                ServicePhase::Up,
+                vec![],
+                "found running by a daemon that started anew",
+                "found",
+            )),
             ServiceEvent::Stop => self.stop(),
-            ServiceEvent::Restart if runs => Some(self.end(AfterStop::Start, "restart by the operator", "restart")),
+            ServiceEvent::Restart if runs => {
+                Some(self.end(AfterStop::Start, "restart by the operator", "restart"))
+            }
             ServiceEvent::Reset => {
                 self.restart_budget.reset();
                 None
@@ -180,7 +187,8 @@ impl ServiceMachine {
             }
             ServiceEvent::Well => {
                 self.waits = None;
-                (self.phase == ServicePhase::Waiting).then(|| self.begin("the application starts", "starting_application"))
+                (self.phase == ServicePhase::Waiting)
+                    .then(|| self.begin("the application starts", "starting_application"))
             }
             _ => None,
         }
@@ -188,10 +196,15 @@ impl ServiceMachine {
 
     fn stop(&mut self) -> Option<ServiceStep> {
         match self.phase {
-            ServicePhase::Starting | ServicePhase::Up => Some(self.end(AfterStop::Stop, "stopped by the operator", "stopping")),
-            ServicePhase::Waiting | ServicePhase::Resting(_) => {
-                Some(self.go(ServicePhase::Stopped, vec![], "stopped by the operator", "stopped"))
+            ServicePhase::Starting | ServicePhase::Up => {
+                Some(self.end(AfterStop::Stop, "stopped by the operator", "stopping"))
             }
+            ServicePhase::Waiting | ServicePhase::Resting(_) => Some(self.go(
+                ServicePhase::Stopped,
+                vec![],
+                "stopped by the operator",
+                "stopped",
+            )),
             ServicePhase::Stopping(_, tries) => {
                 self.phase = ServicePhase::Stopping(AfterStop::Stop, tries);
                 None
@@ -201,17 +214,26 @@ impl ServiceMachine {
     }
 
     fn stopped(&mut self) -> Option<ServiceStep> {
-        let ServicePhase::Stopping(then, _) = self.phase else { return None };
+        let ServicePhase::Stopping(then, _) = self.phase else {
+            return None;
+        };
         let (reason, code) = (self.reason.clone(), self.code);
         Some(match then {
-            AfterStop::Stop => {
-                self.go(ServicePhase::Stopped, vec![], &format!("stopped: {reason}"), if code == "stopping" { "stopped" } else { code })
-            }
+            AfterStop::Stop => self.go(
+                ServicePhase::Stopped,
+                vec![],
+                &format!("stopped: {reason}"),
+                if code == "stopping" { "stopped" } else { code },
+            ),
             AfterStop::Wait => self.go(ServicePhase::Waiting, vec![], &reason, code),
             AfterStop::Start => {
                 let until = self.restart_budget.not_before();
                 let pause = until.saturating_sub(self.now).as_secs_f64().ceil();
-                let reason = if pause > 0.0 { format!("{reason}; starts in {pause} s") } else { reason };
+                let reason = if pause > 0.0 {
+                    format!("{reason}; starts in {pause} s")
+                } else {
+                    reason
+                };
                 self.go(ServicePhase::Resting(until), vec![], &reason, code)
             }
         })
@@ -220,16 +242,28 @@ impl ServiceMachine {
     fn fail(&mut self, why: &str) -> ServiceStep {
         self.restart_budget.count(self.now);
         if self.restart_budget.within(self.now, self.window) > self.most {
-            return self.end(AfterStop::Stop, &format!("the application failed too often ({why}): stops"), "exhausted");
+            return self.end(
+                AfterStop::Stop,
+                &format!("the application failed too often ({why}): stops"),
+                "exhausted",
+            );
         }
-        self.end(AfterStop::Start, &format!("the application failed ({why}): restart"), "restart")
+        self.end(
+            AfterStop::Start,
+            &format!("the application failed ({why}): restart"),
+            "restart",
+        )
     }
 
     fn late(&mut self) -> Option<ServiceStep> {
         match self.phase {
             ServicePhase::Starting => Some(self.fail("it did not start in time")),
             ServicePhase::Stopping(then, tries) => {
-                let action = if tries == 0 { ServiceAction::Force } else { ServiceAction::Kill };
+                let action = if tries == 0 {
+                    ServiceAction::Force
+                } else {
+                    ServiceAction::Kill
+                };
                 let step = self.go(
                     ServicePhase::Stopping(then, tries + 1),
                     vec![action],
@@ -244,23 +278,44 @@ impl ServiceMachine {
     }
 
     fn begin(&mut self, reason: &str, code: &'static str) -> ServiceStep {
-        let step = self.go(ServicePhase::Starting, vec![ServiceAction::Start], reason, code);
+        let step = self.go(
+            ServicePhase::Starting,
+            vec![ServiceAction::Start],
+            reason,
+            code,
+        );
         self.deadline = Some(self.now + self.start_timeout);
         step
     }
 
     fn end(&mut self, then: AfterStop, reason: &str, code: &'static str) -> ServiceStep {
-        let step = self.go(ServicePhase::Stopping(then, 0), vec![ServiceAction::Stop], reason, code);
+        let step = self.go(
+            ServicePhase::Stopping(then, 0),
+            vec![ServiceAction::Stop],
+            reason,
+            code,
+        );
         self.deadline = Some(self.now + self.stop_timeout);
         step
     }
 
-    fn go(&mut self, to: ServicePhase, actions: Vec<ServiceAction>, reason: &str, code: &'static str) -> ServiceStep {
+    fn go(
+        &mut self,
+        to: ServicePhase,
+        actions: Vec<ServiceAction>,
+        reason: &str,
+        code: &'static str,
+    ) -> ServiceStep {
         self.phase = to;
         self.deadline = None;
         self.reason = reason.to_owned();
         self.code = code;
-        ServiceStep { state: self.state(), actions, reason: reason.to_owned(), code }
+        ServiceStep {
+            state: self.state(),
+            actions,
+            reason: reason.to_owned(),
+            code,
+        }
     }
 }
 
@@ -274,7 +329,10 @@ mod tests {
 
     fn up() -> ServiceMachine {
         let mut machine = ServiceMachine::new(None, at(0));
-        assert_eq!(machine.on(at(0), ServiceEvent::Start)[0].actions, [ServiceAction::Start]);
+        assert_eq!(
+            machine.on(at(0), ServiceEvent::Start)[0].actions,
+            [ServiceAction::Start]
+        );
         machine.on(at(1), ServiceEvent::AppStarted);
         assert!(machine.serves());
         machine
@@ -285,28 +343,66 @@ mod tests {
         let mut machine = up();
         for (round, pause) in [0, 2, 4].into_iter().enumerate() {
             let now = 10 + round as u64 * 10;
-            let step = machine.on(at(now), ServiceEvent::AppFailed("died".into())).remove(0);
-            assert_eq!((step.code, step.actions), ("restart", vec![ServiceAction::Stop]));
+            let step = machine
+                .on(at(now), ServiceEvent::AppFailed("died".into()))
+                .remove(0);
+            assert_eq!(
+                (step.code, step.actions),
+                ("restart", vec![ServiceAction::Stop])
+            );
             let stopped = machine.on(at(now), ServiceEvent::AppStopped);
-            assert_eq!((machine.state(), stopped.len()), ("WAIT", if pause == 0 { 2 } else { 1 }), "a first restart is immediate");
-            assert!(pause == 0 || machine.reason().0.ends_with(&format!("starts in {pause} s")), "{:?}", machine.reason());
-            assert!(pause == 0 || machine.on(at(now + pause - 1), ServiceEvent::Tick).is_empty());
-            assert!(pause == 0 || machine.on(at(now + pause), ServiceEvent::Tick)[0].actions == [ServiceAction::Start]);
+            assert_eq!(
+                (machine.state(), stopped.len()),
+                ("WAIT", if pause == 0 { 2 } else { 1 }),
+                "a first restart is immediate"
+            );
+            assert!(
+                pause == 0
+                    || machine
+                        .reason()
+                        .0
+                        .ends_with(&format!("starts in {pause} s")),
+                "{:?}",
+                machine.reason()
+            );
+            assert!(
+                pause == 0
+                    || machine
+                        .on(at(now + pause - 1), ServiceEvent::Tick)
+                        .is_empty()
+            );
+            assert!(
+                pause == 0
+                    || machine.on(at(now + pause), ServiceEvent::Tick)[0].actions
+                        == [ServiceAction::Start]
+            );
             machine.on(at(now + 5), ServiceEvent::AppStarted);
         }
-        assert_eq!(machine.on(at(50), ServiceEvent::AppFailed("died".into()))[0].code, "exhausted");
+        assert_eq!(
+            machine.on(at(50), ServiceEvent::AppFailed("died".into()))[0].code,
+            "exhausted"
+        );
         machine.on(at(51), ServiceEvent::AppStopped);
         assert_eq!((machine.state(), machine.reason().1), ("STOP", "exhausted"));
         machine.on(at(52), ServiceEvent::Reset);
-        assert_eq!(machine.on(at(53), ServiceEvent::Start)[0].actions, [ServiceAction::Start]);
+        assert_eq!(
+            machine.on(at(53), ServiceEvent::Start)[0].actions,
+            [ServiceAction::Start]
+        );
     }
 
     #[test]
     fn what_does_not_stop_is_forced_and_then_killed() {
         let mut machine = up();
         machine.on(at(10), ServiceEvent::Stop);
-        assert_eq!(machine.on(at(4000), ServiceEvent::Tick)[0].actions, [ServiceAction::Force]);
-        assert_eq!(machine.on(at(4011), ServiceEvent::Tick)[0].actions, [ServiceAction::Kill]);
+        assert_eq!(
+            machine.on(at(4000), ServiceEvent::Tick)[0].actions,
+            [ServiceAction::Force]
+        );
+        assert_eq!(
+            machine.on(at(4011), ServiceEvent::Tick)[0].actions,
+            [ServiceAction::Kill]
+        );
         machine.on(at(4012), ServiceEvent::AppStopped);
         assert_eq!(machine.state(), "STOP");
     }
@@ -317,7 +413,10 @@ mod tests {
         machine.on(at(10), ServiceEvent::Wait("no disk".into()));
         machine.on(at(11), ServiceEvent::AppStopped);
         assert_eq!((machine.state(), machine.reason().0), ("WAIT", "no disk"));
-        assert_eq!(machine.on(at(12), ServiceEvent::Well)[0].actions, [ServiceAction::Start]);
+        assert_eq!(
+            machine.on(at(12), ServiceEvent::Well)[0].actions,
+            [ServiceAction::Start]
+        );
         let mut machine = ServiceMachine::new(None, at(0));
         machine.on(at(0), ServiceEvent::Wait("no disk".into()));
         machine.on(at(1), ServiceEvent::Start);

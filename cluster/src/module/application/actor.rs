@@ -6,7 +6,9 @@ mod stop;
 use super::{AppEvent, ApplicationOrder, ApplicationSink, Spec, StartRecord};
 use crate::config::Launch;
 use crate::module::output::{Output, say};
-use crate::module::process::{Plan, Process, ProcessEnd, ProcessIdentity, session, signal_session, words};
+use crate::module::process::{
+    Plan, Process, ProcessEnd, ProcessIdentity, session, signal_session, words,
+};
 use crate::module::systemd::UnitState;
 use crate::module::{CallContext, limits};
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
@@ -121,7 +123,10 @@ impl Actor {
         loop {
             let order = match self.wake {
                 Some(at) => self.taken.recv_deadline(at),
-                None => self.taken.recv().map_err(|_| RecvTimeoutError::Disconnected),
+                None => self
+                    .taken
+                    .recv()
+                    .map_err(|_| RecvTimeoutError::Disconnected),
             };
             match order {
                 Ok(ApplicationOrder::End) | Err(RecvTimeoutError::Disconnected) => return,
@@ -159,7 +164,10 @@ impl Actor {
     }
 
     fn launch(&self) -> Option<Launch> {
-        self.spec.application.as_ref().map(|application| application.launch.clone())
+        self.spec
+            .application
+            .as_ref()
+            .map(|application| application.launch.clone())
     }
 
     fn say(&self, text: impl Into<String>) {
@@ -174,7 +182,9 @@ impl Actor {
                 return (self.report)(AppEvent::Failed("it is still being stopped".to_owned()));
             }
             ApplicationStage::Broken if self.alive() => {
-                return (self.report)(AppEvent::Failed("parts of what was started before still run".to_owned()));
+                return (self.report)(AppEvent::Failed(
+                    "parts of what was started before still run".to_owned(),
+                ));
             }
             ApplicationStage::Broken | ApplicationStage::Down => {}
         }
@@ -195,8 +205,14 @@ impl Actor {
                 self.begin(ProcessPurpose::Start, self.scoped(command), context)
             }
             Some(Launch::Unit(unit)) => match &self.spec.systemd {
-                Some(systemd) => self.begin(ProcessPurpose::Start, systemd.control(&["start"], &unit), context),
-                None => Err(format!("unit {unit} needs systemd, which does not run here: use `run`, or start and stop scripts")),
+                Some(systemd) => self.begin(
+                    ProcessPurpose::Start,
+                    systemd.control(&["start"], &unit),
+                    context,
+                ),
+                None => Err(format!(
+                    "unit {unit} needs systemd, which does not run here: use `run`, or start and stop scripts"
+                )),
             },
         };
         match begun {
@@ -219,20 +235,50 @@ impl Actor {
         }
     }
 
-    fn begin(&mut self, purpose: ProcessPurpose, command: Vec<OsString>, context: &CallContext) -> Result<ProcessIdentity, String> {
+    fn begin(
+        &mut self,
+        purpose: ProcessPurpose,
+        command: Vec<OsString>,
+        context: &CallContext,
+    ) -> Result<ProcessIdentity, String> {
         let name = match (purpose, self.launch()) {
             (ProcessPurpose::Main, _) => "the application".to_owned(),
             (_, Some(Launch::Unit(unit))) => format!("systemctl {} {unit}", purpose.action()),
-            (_, _) => format!("the {} script", if purpose == ProcessPurpose::Start { "start" } else { "stop" }),
+            (_, _) => format!(
+                "the {} script",
+                if purpose == ProcessPurpose::Start {
+                    "start"
+                } else {
+                    "stop"
+                }
+            ),
         };
-        let environment = self.spec.environment.values(context, purpose == ProcessPurpose::Force);
-        let plan = Plan { command, environment, folder: self.spec.folder.clone() };
+        let environment = self
+            .spec
+            .environment
+            .values(context, purpose == ProcessPurpose::Force);
+        let plan = Plan {
+            command,
+            environment,
+            folder: self.spec.folder.clone(),
+        };
         let started = plan.spawn(self.output.file());
-        let process = started.map_err(|error| format!("{name} ({}) cannot be started: {}", plan.name(), words(&error)))?;
+        let process = started.map_err(|error| {
+            format!(
+                "{name} ({}) cannot be started: {}",
+                plan.name(),
+                words(&error)
+            )
+        })?;
         self.watch(process, purpose, name)
     }
 
-    fn watch(&mut self, mut process: Process, purpose: ProcessPurpose, name: String) -> Result<ProcessIdentity, String> {
+    fn watch(
+        &mut self,
+        mut process: Process,
+        purpose: ProcessPurpose,
+        name: String,
+    ) -> Result<ProcessIdentity, String> {
         let (token, identity, orders) = (self.next_token, process.identity, self.orders.clone());
         self.next_token += 1;
         let wait = move || {
@@ -241,11 +287,20 @@ impl Actor {
                 let _ = orders.send(ApplicationOrder::Ended(token, end));
             }
         };
-        if let Err(error) = thread::Builder::new().name("app-wait".to_owned()).spawn(wait) {
+        if let Err(error) = thread::Builder::new()
+            .name("app-wait".to_owned())
+            .spawn(wait)
+        {
             signal_session(identity, Signal::KILL);
             return Err(format!("{name} cannot be watched: {error}"));
         }
-        self.watched.push(Watched { token, identity, purpose, name, killed: false });
+        self.watched.push(Watched {
+            token,
+            identity,
+            purpose,
+            name,
+            killed: false,
+        });
         Ok(identity)
     }
 
@@ -264,7 +319,8 @@ impl Actor {
 
     fn enter(&mut self, stage: ApplicationStage) {
         self.stage = stage;
-        self.running.store(stage != ApplicationStage::Down, Ordering::Release);
+        self.running
+            .store(stage != ApplicationStage::Down, Ordering::Release);
     }
 
     fn record(&self, started: bool) {
@@ -281,14 +337,22 @@ impl Actor {
     }
 
     fn ended(&mut self, token: u64, end: ProcessEnd) {
-        let Some(at) = self.watched.iter().position(|watched| watched.token == token) else { return };
+        let Some(at) = self
+            .watched
+            .iter()
+            .position(|watched| watched.token == token)
+        else {
+            return;
+        };
         let watched = self.watched.remove(at);
         self.output.drain();
         let told = format!("{} {end}", watched.name);
         match (watched.purpose, self.stage) {
             (_, ApplicationStage::Stopping) if watched.killed => self.look(),
             _ if watched.killed => {}
-            (ProcessPurpose::Main, ApplicationStage::Starting | ApplicationStage::Up) => self.failed(told),
+            (ProcessPurpose::Main, ApplicationStage::Starting | ApplicationStage::Up) => {
+                self.failed(told)
+            }
             (ProcessPurpose::Start, ApplicationStage::Starting) if end.well() => self.started(),
             (ProcessPurpose::Start, ApplicationStage::Starting) => self.failed(told),
             (ProcessPurpose::Main, ApplicationStage::Stopping) => {
@@ -298,9 +362,17 @@ impl Actor {
                 }
                 self.look();
             }
-            (ProcessPurpose::Stop | ProcessPurpose::Force, ApplicationStage::Stopping) => self.stop_ended(watched.purpose, end, &told),
-            (ProcessPurpose::Force, ApplicationStage::Killing) if self.is_unit() && !self.sweeping => self.after_force(),
-            (ProcessPurpose::Stop | ProcessPurpose::Force, ApplicationStage::Killing) if !self.sweeping && self.no_stopping() => {
+            (ProcessPurpose::Stop | ProcessPurpose::Force, ApplicationStage::Stopping) => {
+                self.stop_ended(watched.purpose, end, &told)
+            }
+            (ProcessPurpose::Force, ApplicationStage::Killing)
+                if self.is_unit() && !self.sweeping =>
+            {
+                self.after_force()
+            }
+            (ProcessPurpose::Stop | ProcessPurpose::Force, ApplicationStage::Killing)
+                if !self.sweeping && self.no_stopping() =>
+            {
                 self.begin_sweep(true)
             }
             _ => {}
@@ -309,7 +381,13 @@ impl Actor {
 
     /// No stop script runs.
     fn no_stopping(&self) -> bool {
-        !self.watched.iter().any(|watched| !watched.killed && matches!(watched.purpose, ProcessPurpose::Stop | ProcessPurpose::Force))
+        !self.watched.iter().any(|watched| {
+            !watched.killed
+                && matches!(
+                    watched.purpose,
+                    ProcessPurpose::Stop | ProcessPurpose::Force
+                )
+        })
     }
 
     fn tick(&mut self) {
@@ -326,7 +404,10 @@ impl Actor {
     }
 
     fn alive(&self) -> bool {
-        !self.watched.is_empty() || self.leader.is_some_and(|leader| !session(leader).is_empty())
+        !self.watched.is_empty()
+            || self
+                .leader
+                .is_some_and(|leader| !session(leader).is_empty())
     }
 
     /// Whether it is over, once all was done for it.
@@ -337,30 +418,57 @@ impl Actor {
         if !self.alive() {
             // What left its session is still in its scope.
             let scoped = self.spec.systemd.is_some() && !self.is_unit();
-            return if scoped { self.begin_sweep(false) } else { self.stopped() };
+            return if scoped {
+                self.begin_sweep(false)
+            } else {
+                self.stopped()
+            };
         }
         self.wake = Some(Instant::now() + self.nap);
         let nap = (self.nap * 2).min(limits::LOOK_MAX);
         if nap == limits::LOOK_MAX && self.nap != nap {
-            let left: Vec<String> =
-                self.leader.map(session).unwrap_or_default().iter().map(|s| format!("{} (pid {})", s.name, s.pid)).collect();
-            self.say(format!("waits for the end of {}", if left.is_empty() { "its scripts".to_owned() } else { left.join(", ") }));
+            let left: Vec<String> = self
+                .leader
+                .map(session)
+                .unwrap_or_default()
+                .iter()
+                .map(|s| format!("{} (pid {})", s.name, s.pid))
+                .collect();
+            self.say(format!(
+                "waits for the end of {}",
+                if left.is_empty() {
+                    "its scripts".to_owned()
+                } else {
+                    left.join(", ")
+                }
+            ));
         }
         self.nap = nap;
     }
 
     fn ask_unit(&mut self) {
-        let (Some(Launch::Unit(unit)), Some(systemd), false) = (self.launch(), self.spec.systemd.clone(), self.asking) else { return };
+        let (Some(Launch::Unit(unit)), Some(systemd), false) =
+            (self.launch(), self.spec.systemd.clone(), self.asking)
+        else {
+            return;
+        };
         let orders = self.orders.clone();
         let ask = move || {
             let state = systemd.ask(&unit, limits::UNIT_ANSWER);
             // When the system goes down, systemd stops the unit in the same moment in which it tells the daemon to: that is no failure.
             let told = state.as_ref().is_ok_and(UnitState::over) && systemd.goes_down();
-            let state = if told { Err(format!("unit {unit} stops with the system")) } else { state };
+            let state = if told {
+                Err(format!("unit {unit} stops with the system"))
+            } else {
+                state
+            };
             // The application's thread may be over.
             let _ = orders.send(ApplicationOrder::Unit(state));
         };
-        match thread::Builder::new().name("app-unit".to_owned()).spawn(ask) {
+        match thread::Builder::new()
+            .name("app-unit".to_owned())
+            .spawn(ask)
+        {
             Ok(_) => self.asking = true,
             Err(_) => self.wake = Some(Instant::now() + limits::UNIT_LOOK),
         }
@@ -373,7 +481,9 @@ impl Actor {
         }
         match state {
             Ok(state) if state.over() => {
-                let Some(Launch::Unit(unit)) = self.launch() else { return };
+                let Some(Launch::Unit(unit)) = self.launch() else {
+                    return;
+                };
                 return self.failed(format!("unit {unit} {}", state.words()));
             }
             Ok(_) => {}
@@ -398,13 +508,22 @@ impl Actor {
         let record = match StartRecord::read(&path) {
             Ok(Some(record)) if self.stage == ApplicationStage::Down => record,
             Ok(_) => return Discovered::Nothing,
-            Err(error) => return Discovered::Broken(format!("the record of what runs ({}) cannot be read: {error}", path.display())),
+            Err(error) => {
+                return Discovered::Broken(format!(
+                    "the record of what runs ({}) cannot be read: {error}",
+                    path.display()
+                ));
+            }
         };
         self.leader = record.leader;
         let process = record.leader.and_then(Process::adopt);
         match (self.launch(), process) {
-            (Some(Launch::Run(_)), Some(process)) => Discovered::Process(process, ProcessPurpose::Main, "the application"),
-            (Some(Launch::Run(_)), None) => Discovered::Broken("the application ended while no daemon watched it".to_owned()),
+            (Some(Launch::Run(_)), Some(process)) => {
+                Discovered::Process(process, ProcessPurpose::Main, "the application")
+            }
+            (Some(Launch::Run(_)), None) => {
+                Discovered::Broken("the application ended while no daemon watched it".to_owned())
+            }
             (Some(Launch::Scripts { .. }), Some(process)) if !record.started => {
                 Discovered::Process(process, ProcessPurpose::Start, "the start script")
             }
@@ -425,7 +544,11 @@ impl Actor {
                 self.wake = self.is_unit().then(Instant::now);
             }
             Discovered::Process(process, purpose, name) => {
-                self.enter(if purpose == ProcessPurpose::Main { ApplicationStage::Up } else { ApplicationStage::Starting });
+                self.enter(if purpose == ProcessPurpose::Main {
+                    ApplicationStage::Up
+                } else {
+                    ApplicationStage::Starting
+                });
                 if let Err(why) = self.watch(process, purpose, name.to_owned()) {
                     self.failed(why);
                 }

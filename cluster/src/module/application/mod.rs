@@ -104,7 +104,9 @@ impl ApplicationRunner {
         let running = Arc::new(AtomicBool::new(false));
         let name = format!("app-{}", spec.module());
         let actor = actor::Actor::new(spec, report, orders.clone(), taken, running.clone())?;
-        thread::Builder::new().name(name).spawn(move || actor.run())?;
+        thread::Builder::new()
+            .name(name)
+            .spawn(move || actor.run())?;
         Ok(ApplicationRunner { orders, running })
     }
 
@@ -176,7 +178,13 @@ const SCHEMA: u32 = 1;
 impl StartRecord {
     /// Of this boot.
     pub fn new(launch: &str, leader: Option<ProcessIdentity>, started: bool) -> StartRecord {
-        StartRecord { schema: SCHEMA, boot: boot(), launch: launch.to_owned(), leader, started }
+        StartRecord {
+            schema: SCHEMA,
+            boot: boot(),
+            launch: launch.to_owned(),
+            leader,
+            started,
+        }
     }
 
     /// Written in one go: another daemon sees the old one or the new one.
@@ -203,7 +211,10 @@ impl StartRecord {
         file.take(limits::RECORD).read_to_end(&mut text)?;
         let record: StartRecord = serde_json::from_slice(&text).map_err(io::Error::other)?;
         if record.schema != SCHEMA {
-            return Err(io::Error::other(format!("schema {} is not known", record.schema)));
+            return Err(io::Error::other(format!(
+                "schema {} is not known",
+                record.schema
+            )));
         }
         Ok((record.boot == boot()).then_some(record))
     }
@@ -216,12 +227,20 @@ impl StartRecord {
 }
 
 fn boot() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
+    fs::read_to_string("/proc/sys/kernel/random/boot_id")
+        .unwrap_or_default()
+        .trim()
+        .to_owned()
 }
 
 /// Kills the sessions of `leaders` and what holds `directories`, but nobody in `spared`, this process and the first one.
 /// Each is named in the log. Gives back who is still there after [`limits::KILL_ROUNDS`] rounds.
-pub fn sweep(leaders: &[ProcessIdentity], directories: &[PathBuf], spared: &dyn Fn() -> Vec<u32>, log: &OutputSink) -> Vec<Holder> {
+pub fn sweep(
+    leaders: &[ProcessIdentity],
+    directories: &[PathBuf],
+    spared: &dyn Fn() -> Vec<u32>,
+    log: &OutputSink,
+) -> Vec<Holder> {
     let mut pause = limits::KILL_PAUSE;
     let mut named = Vec::new();
     let mut left = Vec::new();
@@ -249,13 +268,27 @@ fn round(
         found.extend(session(leader).into_iter().map(member));
         signal_session(leader, Signal::KILL);
     }
-    let foreign = |holder: &Holder| holder.pid != 1 && holder.pid != std::process::id() && !spared.contains(&holder.pid);
-    for holder in directories.iter().flat_map(|directory| holders(directory)).filter(foreign) {
+    let foreign = |holder: &Holder| {
+        holder.pid != 1 && holder.pid != std::process::id() && !spared.contains(&holder.pid)
+    };
+    for holder in directories
+        .iter()
+        .flat_map(|directory| holders(directory))
+        .filter(foreign)
+    {
         // What has ended since holds nothing.
-        let Some(stat) = Stat::read(holder.pid).filter(|stat| !stat.over()) else { continue };
-        let process = ProcessIdentity { pid: stat.pid, start: stat.start };
+        let Some(stat) = Stat::read(holder.pid).filter(|stat| !stat.over()) else {
+            continue;
+        };
+        let process = ProcessIdentity {
+            pid: stat.pid,
+            start: stat.start,
+        };
         if !named.contains(&process) {
-            say(log, format!("kills {holder}: it holds what the module replicates"));
+            say(
+                log,
+                format!("kills {holder}: it holds what the module replicates"),
+            );
             named.push(process);
         }
         signal_one(process, Signal::KILL);

@@ -34,14 +34,23 @@ impl Bench {
         for folder in ["module", "run", "data"] {
             fs::create_dir(temp.path().join(folder)).unwrap();
         }
-        Bench { temp, launch: None, systemd: None, lines: Arc::default(), spared: Arc::default() }
+        Bench {
+            temp,
+            launch: None,
+            systemd: None,
+            lines: Arc::default(),
+            spared: Arc::default(),
+        }
     }
 
     fn scripts(start: &str, stop: &str) -> Bench {
         let mut bench = Bench::new();
         bench.script("start", start);
         bench.script("stop", stop);
-        bench.launch = Some(Launch::Scripts { start: "start".into(), stop: "stop".into() });
+        bench.launch = Some(Launch::Scripts {
+            start: "start".into(),
+            stop: "stop".into(),
+        });
         bench
     }
 
@@ -88,7 +97,9 @@ impl Bench {
             spared: Arc::new(move || spared.lock().clone()),
             log: Arc::new(move |line: OutputLine| lines.lock().push(line.text)),
         };
-        let app = ApplicationRunner::new(spec, Arc::new(move |event| told.send(event).unwrap_or(()))).unwrap();
+        let app =
+            ApplicationRunner::new(spec, Arc::new(move |event| told.send(event).unwrap_or(())))
+                .unwrap();
         Running { app, events }
     }
 
@@ -102,7 +113,9 @@ impl Bench {
 
     fn number(&self, file: &str) -> u32 {
         let path = self.path(file);
-        wait_for(file, || fs::read_to_string(&path).is_ok_and(|text| text.ends_with('\n')));
+        wait_for(file, || {
+            fs::read_to_string(&path).is_ok_and(|text| text.ends_with('\n'))
+        });
         fs::read_to_string(&path).unwrap().trim().parse().unwrap()
     }
 }
@@ -164,14 +177,25 @@ fn nothing_to_run_starts_and_stops_at_once() {
 
 #[test]
 fn scripts_are_told_what_they_must_know() {
-    let bench =
-        Bench::scripts("pwd; env | grep -e UNDERSTUDY -e PORT | sort", "echo stops $UNDERSTUDY_STATE $UNDERSTUDY_NEXT $UNDERSTUDY_ACTION");
+    let bench = Bench::scripts(
+        "pwd; env | grep -e UNDERSTUDY -e PORT | sort",
+        "echo stops $UNDERSTUDY_STATE $UNDERSTUDY_NEXT $UNDERSTUDY_ACTION",
+    );
     let running = bench.start();
     running.up();
-    for line in ["UNDERSTUDY_MODULE=db", "UNDERSTUDY_NODE=node1", "UNDERSTUDY_PEER=node2", "UNDERSTUDY_FORCE=0", "PORT=5432"] {
+    for line in [
+        "UNDERSTUDY_MODULE=db",
+        "UNDERSTUDY_NODE=node1",
+        "UNDERSTUDY_PEER=node2",
+        "UNDERSTUDY_FORCE=0",
+        "PORT=5432",
+    ] {
         assert!(bench.said(line), "{line}");
     }
-    assert!(bench.said(&format!("UNDERSTUDY_DIRECTORIES={}", bench.path("data").display())));
+    assert!(bench.said(&format!(
+        "UNDERSTUDY_DIRECTORIES={}",
+        bench.path("data").display()
+    )));
     assert!(bench.said("UNDERSTUDY_VIRTUAL_IPS=10.0.0.100"));
     assert!(bench.said(bench.path("module").to_str().unwrap()));
     running.app.stop(stop());
@@ -184,7 +208,10 @@ fn a_start_that_fails_says_how() {
     let bench = Bench::scripts("echo no such table >&2; exit 7", "true");
     let running = bench.start();
     running.app.start(CallContext::default());
-    assert_eq!(running.next(), AppEvent::Failed("the start script exited with status 7".into()));
+    assert_eq!(
+        running.next(),
+        AppEvent::Failed("the start script exited with status 7".into())
+    );
     assert!(bench.said("no such table") && running.app.is_running());
     running.app.stop(stop());
     running.stops();
@@ -193,10 +220,16 @@ fn a_start_that_fails_says_how() {
 #[test]
 fn a_script_that_is_not_executable_says_so() {
     let bench = Bench::scripts("true", "true");
-    fs::set_permissions(bench.path("module/start"), fs::Permissions::from_mode(0o644)).unwrap();
+    fs::set_permissions(
+        bench.path("module/start"),
+        fs::Permissions::from_mode(0o644),
+    )
+    .unwrap();
     let running = bench.start();
     running.app.start(CallContext::default());
-    let AppEvent::Failed(why) = running.next() else { panic!("it started") };
+    let AppEvent::Failed(why) = running.next() else {
+        panic!("it started")
+    };
     assert!(why.contains("may not be executed"), "{why}");
 }
 
@@ -207,7 +240,10 @@ fn a_program_is_watched_and_its_death_told() {
     running.up();
     let pid = bench.number("data/pid");
     signal_one(ProcessIdentity::of(pid).unwrap(), Signal::KILL);
-    assert_eq!(running.next(), AppEvent::Failed("the application died by signal 9 (SIGKILL)".into()));
+    assert_eq!(
+        running.next(),
+        AppEvent::Failed("the application died by signal 9 (SIGKILL)".into())
+    );
     assert!(bench.said("here"));
     running.app.stop(stop());
     running.stops();
@@ -222,13 +258,20 @@ fn a_program_that_ends_at_once_has_not_started() {
     let running = bench.start();
     running.app.start(CallContext::default());
     // On a busy machine even this lives for the short moment.
-    let told = Some(running.next()).filter(|event| *event != AppEvent::Started).unwrap_or_else(|| running.next());
-    assert_eq!(told, AppEvent::Failed("the application exited with status 4".into()));
+    let told = Some(running.next())
+        .filter(|event| *event != AppEvent::Started)
+        .unwrap_or_else(|| running.next());
+    assert_eq!(
+        told,
+        AppEvent::Failed("the application exited with status 4".into())
+    );
 }
 
 #[test]
 fn children_of_a_program_are_asked_to_end_after_it() {
-    let bench = Bench::command("sleep 1000 & echo $! > ../data/child; trap 'exit 0' TERM; while :; do sleep 0.05; done");
+    let bench = Bench::command(
+        "sleep 1000 & echo $! > ../data/child; trap 'exit 0' TERM; while :; do sleep 0.05; done",
+    );
     let running = bench.start();
     running.up();
     let child = bench.number("data/child");
@@ -281,12 +324,17 @@ fn a_stop_script_that_hangs_is_called_again_with_force() {
     bench.wait_said("called with 0");
     running.app.force_stop(stop());
     running.stops();
-    assert!(bench.said("called with 1") && bench.said("the stop script does not end: it is killed"));
+    assert!(
+        bench.said("called with 1") && bench.said("the stop script does not end: it is killed")
+    );
 }
 
 #[test]
 fn a_stop_script_that_fails_is_called_with_force_and_then_all_is_killed() {
-    let bench = Bench::scripts("sleep 1000 & echo $! > ../data/pid", "echo force $UNDERSTUDY_FORCE; exit 1");
+    let bench = Bench::scripts(
+        "sleep 1000 & echo $! > ../data/pid",
+        "echo force $UNDERSTUDY_FORCE; exit 1",
+    );
     let running = bench.start();
     running.up();
     let pid = bench.number("data/pid");
@@ -317,9 +365,16 @@ struct Outsider(ProcessIdentity);
 
 impl Outsider {
     fn new(bench: &Bench, file: &str) -> Outsider {
-        let script = format!("trap '' TERM; sleep 1000 & echo $$ > {}; wait", bench.path(file).display());
+        let script = format!(
+            "trap '' TERM; sleep 1000 & echo $$ > {}; wait",
+            bench.path(file).display()
+        );
         let mut command = std::process::Command::new("setsid");
-        let mut child = command.args(["-f", "sh", "-c", &script]).current_dir(bench.path("data")).spawn().unwrap();
+        let mut child = command
+            .args(["-f", "sh", "-c", &script])
+            .current_dir(bench.path("data"))
+            .spawn()
+            .unwrap();
         child.wait().unwrap();
         Outsider(ProcessIdentity::of(bench.number(file)).unwrap())
     }
@@ -340,13 +395,20 @@ fn who_holds_the_directories_is_named_and_killed_and_the_spared_are_not() {
     let bench = Bench::command("exec sleep 1000");
     let running = bench.start();
     running.up();
-    let (intruder, engine) = (Outsider::new(&bench, "intruder"), Outsider::new(&bench, "engine"));
+    let (intruder, engine) = (
+        Outsider::new(&bench, "intruder"),
+        Outsider::new(&bench, "engine"),
+    );
     assert_eq!(engine.members().len(), 2);
     *bench.spared.lock() = engine.members();
     running.app.kill(stop());
     running.stops();
     assert!(!intruder.0.lives() && engine.members().len() == 2);
-    assert!(bench.said(&format!("kills sh (pid {}: working directory {}", intruder.0.pid, bench.path("data").display())));
+    assert!(bench.said(&format!(
+        "kills sh (pid {}: working directory {}",
+        intruder.0.pid,
+        bench.path("data").display()
+    )));
 }
 
 #[test]
@@ -361,7 +423,9 @@ fn killing_works_without_an_application() {
 
 #[test]
 fn another_daemon_finds_the_application_and_its_output() {
-    let bench = Bench::command("echo $$ > ../data/pid; while [ ! -e ../data/go ]; do sleep 0.05; done; echo still here; exec sleep 1000");
+    let bench = Bench::command(
+        "echo $$ > ../data/pid; while [ ! -e ../data/go ]; do sleep 0.05; done; echo still here; exec sleep 1000",
+    );
     let first = bench.start();
     first.up();
     let pid = bench.number("data/pid");
@@ -371,7 +435,10 @@ fn another_daemon_finds_the_application_and_its_output() {
     fs::write(bench.path("data/go"), "").unwrap();
     bench.wait_said("still here");
     signal_one(ProcessIdentity::of(pid).unwrap(), Signal::KILL);
-    assert_eq!(second.next(), AppEvent::Failed("the application ended".into()));
+    assert_eq!(
+        second.next(),
+        AppEvent::Failed("the application ended".into())
+    );
     second.app.stop(stop());
     second.stops();
     assert!(!bench.start().app.adopt());
@@ -388,12 +455,17 @@ fn an_application_that_ended_meanwhile_is_a_failure() {
     wait_for("the end", || gone(pid));
     let second = bench.start();
     assert!(second.app.adopt());
-    assert!(matches!(second.next(), AppEvent::Failed(why) if why.contains("while no daemon watched it")));
+    assert!(
+        matches!(second.next(), AppEvent::Failed(why) if why.contains("while no daemon watched it"))
+    );
 }
 
 #[test]
 fn what_scripts_started_is_found_again() {
-    let bench = Bench::scripts("sleep 1000 & echo $! > ../data/pid", "kill $(cat ../data/pid)");
+    let bench = Bench::scripts(
+        "sleep 1000 & echo $! > ../data/pid",
+        "kill $(cat ../data/pid)",
+    );
     let first = bench.start();
     first.up();
     drop(first.app);
@@ -427,8 +499,15 @@ fn pretend(bench: &Bench) -> Systemd {
             state.display()
         ),
     );
-    let systemd_run = bench.script("systemd-run", "echo \"scope: $@\"; while [ \"$1\" != -- ]; do shift; done; shift; exec \"$@\"");
-    Systemd { systemctl, systemd_run, busctl: "false".into() }
+    let systemd_run = bench.script(
+        "systemd-run",
+        "echo \"scope: $@\"; while [ \"$1\" != -- ]; do shift; done; shift; exec \"$@\"",
+    );
+    Systemd {
+        systemctl,
+        systemd_run,
+        busctl: "false".into(),
+    }
 }
 
 #[test]
@@ -439,14 +518,20 @@ fn a_unit_is_started_watched_and_stopped() {
     let running = bench.start();
     running.up();
     fs::write(bench.path("data/state"), "failed\n").unwrap();
-    assert_eq!(running.next(), AppEvent::Failed("unit db.service is failed (x, exit-code)".into()));
+    assert_eq!(
+        running.next(),
+        AppEvent::Failed("unit db.service is failed (x, exit-code)".into())
+    );
     running.app.stop(stop());
     running.stops();
     running.up();
     running.app.kill(stop());
     running.stops();
     assert!(bench.said("kill --signal=SIGKILL -- db.service"));
-    assert_eq!(fs::read_to_string(bench.path("data/state")).unwrap(), "inactive\n");
+    assert_eq!(
+        fs::read_to_string(bench.path("data/state")).unwrap(),
+        "inactive\n"
+    );
 }
 
 /// systemd stops all units in the moment in which it tells the daemon to stop: the application was started again, or was to be.
@@ -472,12 +557,18 @@ fn under_systemd_the_application_has_a_scope_of_its_own() {
     running.up();
     bench.wait_said("--unit=understudy-db.scope -- sh -c");
     let pid = bench.number("data/pid");
-    let record = StartRecord::read(&bench.path("run/db.app.json")).unwrap().unwrap();
+    let record = StartRecord::read(&bench.path("run/db.app.json"))
+        .unwrap()
+        .unwrap();
     assert_eq!((record.leader.unwrap().pid, record.started), (pid, true));
     running.app.stop(stop());
     running.stops();
     // Who left the session is in the scope.
-    assert!(fs::read_to_string(bench.path("data/state.asked")).unwrap().contains("kill --signal=SIGKILL -- understudy-db.scope"));
+    assert!(
+        fs::read_to_string(bench.path("data/state.asked"))
+            .unwrap()
+            .contains("kill --signal=SIGKILL -- understudy-db.scope")
+    );
     assert!(!Path::new(&bench.path("run/db.app.json")).exists());
 }
 
@@ -490,7 +581,10 @@ fn a_unit_that_cannot_be_killed_is_not_called_stopped() {
     running.up();
     fs::write(bench.path("data/state.stuck"), "").unwrap();
     running.app.kill(stop());
-    assert_eq!(running.next(), AppEvent::StillHeld("unit db.service is active (x, exit-code)".into()));
+    assert_eq!(
+        running.next(),
+        AppEvent::StillHeld("unit db.service is active (x, exit-code)".into())
+    );
     assert!(running.app.is_running());
     fs::remove_file(bench.path("data/state.stuck")).unwrap();
     running.app.kill(stop());

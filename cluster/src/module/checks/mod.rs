@@ -51,7 +51,12 @@ impl Setup {
     pub(super) fn run(&self, script: &Path, limit: Duration) -> Result<Ran, String> {
         let command = vec![self.folder.join(script).into_os_string()];
         let environment = self.environment.values(&(self.context)(), false);
-        Plan { command, environment, folder: self.folder.clone() }.run(None, limit)
+        Plan {
+            command,
+            environment,
+            folder: self.folder.clone(),
+        }
+        .run(None, limit)
     }
 }
 
@@ -113,11 +118,25 @@ impl Checks {
     pub fn start(checks: Vec<Check>, setup: Setup, report: CheckSink) -> io::Result<Checks> {
         let (orders, taken) = unbounded();
         let since = SystemTime::now();
-        let none = |check: &Check| Status { name: check.name.clone(), ok: None, since, output: String::new() };
+        let none = |check: &Check| Status {
+            name: check.name.clone(),
+            ok: None,
+            since,
+            output: String::new(),
+        };
         let status = Arc::new(Mutex::new(checks.iter().map(none).collect::<Vec<_>>()));
         if !checks.is_empty() {
-            let scheduler = scheduler::Scheduler::new(checks, setup, report, orders.clone(), taken, status.clone());
-            thread::Builder::new().name("checks".to_owned()).spawn(move || scheduler.run())?;
+            let scheduler = scheduler::Scheduler::new(
+                checks,
+                setup,
+                report,
+                orders.clone(),
+                taken,
+                status.clone(),
+            );
+            thread::Builder::new()
+                .name("checks".to_owned())
+                .spawn(move || scheduler.run())?;
         }
         Ok(Checks { orders, status })
     }
@@ -162,13 +181,20 @@ impl Alike {
     ///
     /// # Errors
     /// A thread cannot be started.
-    pub fn start(script: &Path, setup: Setup, tell: impl Fn(CheckLines) + Send + 'static) -> io::Result<Alike> {
+    pub fn start(
+        script: &Path,
+        setup: Setup,
+        tell: impl Fn(CheckLines) + Send + 'static,
+    ) -> io::Result<Alike> {
         let (ends, ended) = bounded(0);
         let script = script.to_owned();
         let work = move || {
             let mut told = CheckLines::new();
             loop {
-                let whole = setup.run(&script, limits::ALIKE).ok().filter(|ran| ran.ended.as_ref().is_some_and(|end| end.well()));
+                let whole = setup
+                    .run(&script, limits::ALIKE)
+                    .ok()
+                    .filter(|ran| ran.ended.as_ref().is_some_and(|end| end.well()));
                 let lines = whole.map_or_else(CheckLines::new, |ran| parse(&ran.output));
                 if lines != told {
                     told.clone_from(&lines);
@@ -186,5 +212,7 @@ impl Alike {
 
 fn parse(text: &str) -> CheckLines {
     let pairs = text.lines().filter_map(|line| line.split_once(" = "));
-    pairs.map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned())).collect()
+    pairs
+        .map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned()))
+        .collect()
 }

@@ -19,14 +19,21 @@ pub type ProbeResult = Result<String, String>;
 pub fn probe(kind: &CheckKind, timeout: Duration, setup: &Setup) -> ProbeResult {
     match kind {
         CheckKind::Tcp { addresses } => {
-            let found: Result<Vec<String>, String> =
-                addresses.iter().map(|address| tcp(*address, timeout / addresses.len() as u32)).collect();
+            let found: Result<Vec<String>, String> = addresses
+                .iter()
+                .map(|address| tcp(*address, timeout / addresses.len() as u32))
+                .collect();
             found.map(|all| all.join("; "))
         }
-        CheckKind::Ping { address } => ping(*address, timeout).map(|took| format!("{address} answered in {} ms", took.as_millis())),
+        CheckKind::Ping { address } => ping(*address, timeout)
+            .map(|took| format!("{address} answered in {} ms", took.as_millis())),
         CheckKind::Interface { interface } => link(Path::new("/sys/class/net"), interface),
         CheckKind::Process { process, count } => running(process, *count),
-        CheckKind::Http { url, status, contains } => http(url, *status, contains.as_deref(), timeout),
+        CheckKind::Http {
+            url,
+            status,
+            contains,
+        } => http(url, *status, contains.as_deref(), timeout),
         CheckKind::Unit { unit } => active(unit, timeout, setup),
         CheckKind::Script { script } => script_says(script, timeout, setup),
         CheckKind::Module { module } => (setup.module)(module).map(|()| format!("{module} serves")),
@@ -36,9 +43,10 @@ pub fn probe(kind: &CheckKind, timeout: Duration, setup: &Setup) -> ProbeResult 
 fn tcp(address: SocketAddr, timeout: Duration) -> ProbeResult {
     match TcpStream::connect_timeout(&address, timeout) {
         Ok(_) => Ok(format!("{address} accepts connections")),
-        Err(error) if error.kind() == std::io::ErrorKind::TimedOut => {
-            Err(format!("{address} does not accept a connection within {}", humantime::format_duration(timeout)))
-        }
+        Err(error) if error.kind() == std::io::ErrorKind::TimedOut => Err(format!(
+            "{address} does not accept a connection within {}",
+            humantime::format_duration(timeout)
+        )),
         Err(error) => Err(format!("{address} accepts no connection: {error}")),
     }
 }
@@ -46,13 +54,23 @@ fn tcp(address: SocketAddr, timeout: Duration) -> ProbeResult {
 /// Up by the administrator's word, and with a carrier where there is such a thing.
 fn link(classes: &Path, name: &str) -> ProbeResult {
     let folder = classes.join(name);
-    let read = |file: &str| fs::read_to_string(folder.join(file)).map(|text| text.trim().to_owned()).ok();
-    let Some(state) = read("operstate") else { return Err(format!("interface {name} is not there")) };
+    let read = |file: &str| {
+        fs::read_to_string(folder.join(file))
+            .map(|text| text.trim().to_owned())
+            .ok()
+    };
+    let Some(state) = read("operstate") else {
+        return Err(format!("interface {name} is not there"));
+    };
     // Interfaces without such a notion (loopback, tunnels) say `unknown`.
     match (state.as_str(), read("carrier").as_deref()) {
         ("up" | "unknown", Some("1")) => Ok(format!("{name} is up")),
-        ("down", None) | ("unknown", None) => Err(format!("interface {name} is switched off (ip link set {name} up)")),
-        (_, Some("0")) => Err(format!("interface {name} has no carrier: is the cable there?")),
+        ("down", None) | ("unknown", None) => Err(format!(
+            "interface {name} is switched off (ip link set {name} up)"
+        )),
+        (_, Some("0")) => Err(format!(
+            "interface {name} has no carrier: is the cable there?"
+        )),
         (state, _) => Err(format!("interface {name} is {state}")),
     }
 }
@@ -65,7 +83,9 @@ fn running(name: &str, count: usize) -> ProbeResult {
         // A program that was replaced by a newer one is still that one.
         base.strip_suffix(b" (deleted)").unwrap_or(base) == name.as_bytes()
     };
-    let found = all().filter(|stat| !stat.over() && (stat.name == name || named(stat.pid))).count();
+    let found = all()
+        .filter(|stat| !stat.over() && (stat.name == name || named(stat.pid)))
+        .count();
     match found {
         _ if found >= count => Ok(format!("{found} {name}")),
         0 => Err(format!("no process {name} runs")),
@@ -77,30 +97,53 @@ fn http(url: &str, status: Option<u16>, contains: Option<&str>, timeout: Duratio
     let config = ureq::Agent::config_builder()
         .timeout_global(Some(timeout))
         .http_status_as_error(false)
-        .max_redirects(if status.is_some_and(|status| (300..400).contains(&status)) { 0 } else { limits::REDIRECTS })
+        .max_redirects(
+            if status.is_some_and(|status| (300..400).contains(&status)) {
+                0
+            } else {
+                limits::REDIRECTS
+            },
+        )
         .max_redirects_will_error(false)
         // What is checked is the service, not the way through somebody else's proxy.
         .proxy(None)
         .user_agent("understudy-check")
         .build();
-    let mut answer = ureq::Agent::new_with_config(config).get(url).call().map_err(|error| format!("{url} does not answer: {error}"))?;
+    let mut answer = ureq::Agent::new_with_config(config)
+        .get(url)
+        .call()
+        .map_err(|error| format!("{url} does not answer: {error}"))?;
     let got = answer.status().as_u16();
     match status {
-        Some(wanted) if got != wanted => return Err(format!("{url} answers {got}, wanted is {wanted}")),
+        Some(wanted) if got != wanted => {
+            return Err(format!("{url} answers {got}, wanted is {wanted}"));
+        }
         None if !(200..400).contains(&got) => return Err(format!("{url} answers {got}")),
         _ => {}
     }
-    let Some(wanted) = contains else { return Ok(format!("{url} answers {got}")) };
+    let Some(wanted) = contains else {
+        return Ok(format!("{url} answers {got}"));
+    };
     let mut page = Vec::new();
     let mut body = std::io::Read::take(answer.body_mut().as_reader(), limits::PAGE);
-    std::io::Read::read_to_end(&mut body, &mut page).map_err(|error| format!("{url} answers {got}, then breaks off: {error}"))?;
-    let found = page.windows(wanted.len().max(1)).any(|part| part == wanted.as_bytes()) || wanted.is_empty();
-    if found { Ok(format!("{url} answers {got}, with {wanted:?}")) } else { Err(format!("{url} answers {got}, without {wanted:?}")) }
+    std::io::Read::read_to_end(&mut body, &mut page)
+        .map_err(|error| format!("{url} answers {got}, then breaks off: {error}"))?;
+    let found = page
+        .windows(wanted.len().max(1))
+        .any(|part| part == wanted.as_bytes())
+        || wanted.is_empty();
+    if found {
+        Ok(format!("{url} answers {got}, with {wanted:?}"))
+    } else {
+        Err(format!("{url} answers {got}, without {wanted:?}"))
+    }
 }
 
 fn active(unit: &str, timeout: Duration, setup: &Setup) -> ProbeResult {
     let Some(systemd) = &setup.systemd else {
-        return Err(format!("unit {unit} cannot be asked for: systemd does not run here; use another kind of check"));
+        return Err(format!(
+            "unit {unit} cannot be asked for: systemd does not run here; use another kind of check"
+        ));
     };
     let state = systemd.ask(unit, timeout)?;
     let words = format!("{unit} {}", state.words());
@@ -111,11 +154,22 @@ fn script_says(script: &Path, timeout: Duration, setup: &Setup) -> ProbeResult {
     let Ran { ended, output } = setup.run(script, timeout)?;
     let name = script.display();
     let said = shortened(&output, limits::SHOWN);
-    let tail = if said.is_empty() { String::new() } else { format!(": {said}") };
+    let tail = if said.is_empty() {
+        String::new()
+    } else {
+        format!(": {said}")
+    };
     match ended {
-        Some(end) if end.well() => Ok(if said.is_empty() { format!("{name} exited with status 0") } else { said }),
+        Some(end) if end.well() => Ok(if said.is_empty() {
+            format!("{name} exited with status 0")
+        } else {
+            said
+        }),
         Some(end) => Err(format!("{name} {end}{tail}")),
-        None => Err(format!("{name} hung for {} and was killed{tail}", humantime::format_duration(timeout))),
+        None => Err(format!(
+            "{name} hung for {} and was killed{tail}",
+            humantime::format_duration(timeout)
+        )),
     }
 }
 
@@ -126,7 +180,9 @@ fn script_says(script: &Path, timeout: Duration, setup: &Setup) -> ProbeResult {
 pub fn ping(address: IpAddr, timeout: Duration) -> Result<Duration, String> {
     let begun = Instant::now();
     let fail = |error: &io::Error| match error.kind() {
-        ErrorKind::PermissionDenied => format!("{address} cannot be asked: no permission for ICMP (needs CAP_NET_RAW)"),
+        ErrorKind::PermissionDenied => {
+            format!("{address} cannot be asked: no permission for ICMP (needs CAP_NET_RAW)")
+        }
         _ => format!("{address} cannot be reached: {error}"),
     };
     let socket = open(address).map_err(|error| fail(&error))?;
@@ -146,7 +202,12 @@ pub fn ping(address: IpAddr, timeout: Duration) -> Result<Duration, String> {
             }
         }
     }
-    Err(last.unwrap_or_else(|| format!("{address} does not answer within {}", humantime::format_duration(timeout))))
+    Err(last.unwrap_or_else(|| {
+        format!(
+            "{address} does not answer within {}",
+            humantime::format_duration(timeout)
+        )
+    }))
 }
 
 #[cfg(test)]
@@ -163,7 +224,11 @@ mod tests {
         let address = listener.local_addr().unwrap();
         assert!(tcp(address, LONG).is_ok());
         drop(listener);
-        assert!(tcp(address, LONG).unwrap_err().contains("accepts no connection"));
+        assert!(
+            tcp(address, LONG)
+                .unwrap_err()
+                .contains("accepts no connection")
+        );
     }
 
     #[test]
@@ -195,8 +260,16 @@ mod tests {
         assert!(running(main.trim(), 1).is_ok(), "{own}");
         let program = std::env::current_exe().unwrap();
         assert!(running(program.file_name().unwrap().to_str().unwrap(), 1).is_ok());
-        assert!(running(main.trim(), 100_000).unwrap_err().contains("100000 are wanted"));
-        assert!(running("no-such-process", 1).unwrap_err().contains("no process"));
+        assert!(
+            running(main.trim(), 100_000)
+                .unwrap_err()
+                .contains("100000 are wanted")
+        );
+        assert!(
+            running("no-such-process", 1)
+                .unwrap_err()
+                .contains("no process")
+        );
     }
 
     /// Answers one request with `text`.
@@ -219,8 +292,16 @@ mod tests {
     fn pages() {
         assert!(http(&serve(PAGE), None, None, LONG).is_ok());
         assert!(http(&serve(PAGE), Some(200), Some("well"), LONG).is_ok());
-        assert!(http(&serve(PAGE), None, Some("ill"), LONG).unwrap_err().contains("without \"ill\""));
-        assert!(http(&serve(BROKEN), None, None, LONG).unwrap_err().contains("answers 503"));
+        assert!(
+            http(&serve(PAGE), None, Some("ill"), LONG)
+                .unwrap_err()
+                .contains("without \"ill\"")
+        );
+        assert!(
+            http(&serve(BROKEN), None, None, LONG)
+                .unwrap_err()
+                .contains("answers 503")
+        );
         assert!(http(&serve(BROKEN), Some(503), None, LONG).is_ok());
         assert!(http(&serve(MOVED), Some(302), None, LONG).is_ok());
     }
@@ -229,7 +310,11 @@ mod tests {
     fn a_server_that_says_nothing_is_a_failure() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/", listener.local_addr().unwrap());
-        assert!(http(&url, None, None, Duration::from_millis(300)).unwrap_err().contains("does not answer"));
+        assert!(
+            http(&url, None, None, Duration::from_millis(300))
+                .unwrap_err()
+                .contains("does not answer")
+        );
     }
 
     #[test]

@@ -49,11 +49,29 @@ impl Scheduler {
         taken: Receiver<ChecksOrder>,
         status: Arc<Mutex<Vec<Status>>>,
     ) -> Scheduler {
-        let entry = |check| ScheduledCheck { check, tally: Tally::default(), due: None, probe: None, hung: Moment::ZERO };
+        let entry = |check| ScheduledCheck {
+            check,
+            tally: Tally::default(),
+            due: None,
+            probe: None,
+            hung: Moment::ZERO,
+        };
         let entries = checks.into_iter().map(entry).collect();
         let (setup, began) = (Arc::new(setup), Instant::now());
-        let mut scheduler =
-            Scheduler { entries, setup, report, orders, taken, status, began, enabled: true, up: false, out: 0, next: 0, waits: false };
+        let mut scheduler = Scheduler {
+            entries,
+            setup,
+            report,
+            orders,
+            taken,
+            status,
+            began,
+            enabled: true,
+            up: false,
+            out: 0,
+            next: 0,
+            waits: false,
+        };
         scheduler.anew(|_| true);
         scheduler
     }
@@ -62,7 +80,10 @@ impl Scheduler {
         loop {
             let order = match self.wake() {
                 Some(wait) => self.taken.recv_timeout(wait),
-                None => self.taken.recv().map_err(|_| RecvTimeoutError::Disconnected),
+                None => self
+                    .taken
+                    .recv()
+                    .map_err(|_| RecvTimeoutError::Disconnected),
             };
             match order {
                 Ok(ChecksOrder::End) | Err(RecvTimeoutError::Disconnected) => return,
@@ -129,7 +150,10 @@ impl Scheduler {
         let now = self.now();
         for index in 0..self.entries.len() {
             let entry = &self.entries[index];
-            if entry.probe.is_none() && entry.due.is_some_and(|due| due <= now) && self.out < limits::PROBES {
+            if entry.probe.is_none()
+                && entry.due.is_some_and(|due| due <= now)
+                && self.out < limits::PROBES
+            {
                 self.begin(index, now);
             }
         }
@@ -147,7 +171,11 @@ impl Scheduler {
             let _ = orders.send(ChecksOrder::Done(number, outcome));
         };
         // Without a thread it is looked at with the next interval: that is no word about the application.
-        if thread::Builder::new().name("check".to_owned()).spawn(work).is_ok() {
+        if thread::Builder::new()
+            .name("check".to_owned())
+            .spawn(work)
+            .is_ok()
+        {
             entry.probe = Some(number);
             entry.hung = now + timing.timeout + limits::PROBE_MARGIN;
             self.out += 1;
@@ -156,7 +184,11 @@ impl Scheduler {
 
     fn done(&mut self, number: u64, outcome: ProbeResult) {
         self.out = self.out.saturating_sub(1);
-        if let Some(index) = self.entries.iter().position(|entry| entry.probe == Some(number)) {
+        if let Some(index) = self
+            .entries
+            .iter()
+            .position(|entry| entry.probe == Some(number))
+        {
             self.count(index, outcome);
         }
     }
@@ -168,7 +200,10 @@ impl Scheduler {
             let entry = &self.entries[index];
             if entry.probe.is_some() && entry.hung <= now {
                 let limit = humantime::format_duration(entry.check.timing.timeout);
-                self.count(index, Err(format!("the check itself hangs, for longer than {limit}")));
+                self.count(
+                    index,
+                    Err(format!("the check itself hangs, for longer than {limit}")),
+                );
             }
         }
     }
@@ -189,14 +224,20 @@ impl Scheduler {
             }
             Some(CheckChange::Failed) => {
                 self.waits |= on_failure == FailurePolicy::Wait;
-                (self.report)(CheckEvent::Failed { name, on_failure, why });
+                (self.report)(CheckEvent::Failed {
+                    name,
+                    on_failure,
+                    why,
+                });
             }
             None => {}
         }
     }
 
     fn well_again(&mut self) {
-        let fails = |entry: &ScheduledCheck| entry.check.on_failure == FailurePolicy::Wait && entry.tally.passes() == Some(false);
+        let fails = |entry: &ScheduledCheck| {
+            entry.check.on_failure == FailurePolicy::Wait && entry.tally.passes() == Some(false)
+        };
         if self.waits && !self.entries.iter().any(fails) {
             self.waits = false;
             (self.report)(CheckEvent::Well);
@@ -235,7 +276,10 @@ pub struct Tally {
 impl Tally {
     /// Nothing is known, and failures before `grace_until` do not count.
     pub fn begin(grace_until: Moment) -> Tally {
-        Tally { grace_until, ..Tally::default() }
+        Tally {
+            grace_until,
+            ..Tally::default()
+        }
     }
 
     /// Whether it passes; none: not known yet.
@@ -249,20 +293,28 @@ impl Tally {
         if ok {
             self.failures = 0;
             self.successes = self.successes.saturating_add(1);
-            return (self.successes >= timing.rise).then(|| self.become_(true)).flatten();
+            return (self.successes >= timing.rise)
+                .then(|| self.become_(true))
+                .flatten();
         }
         self.successes = 0;
         if now < self.grace_until {
             return None;
         }
         self.failures = self.failures.saturating_add(1);
-        (self.failures >= timing.fall).then(|| self.become_(false)).flatten()
+        (self.failures >= timing.fall)
+            .then(|| self.become_(false))
+            .flatten()
     }
 
     fn become_(&mut self, passes: bool) -> Option<CheckChange> {
         let new = self.passes != Some(passes);
         self.passes = Some(passes);
-        new.then_some(if passes { CheckChange::Passed } else { CheckChange::Failed })
+        new.then_some(if passes {
+            CheckChange::Passed
+        } else {
+            CheckChange::Failed
+        })
     }
 }
 
@@ -274,12 +326,22 @@ mod tests {
 
     fn timing(rise: u32, fall: u32) -> Timing {
         let second = Duration::from_secs(1);
-        Timing { interval: second, timeout: second, rise, fall, grace: second }
+        Timing {
+            interval: second,
+            timeout: second,
+            rise,
+            fall,
+            grace: second,
+        }
     }
 
     fn changes(rise: u32, fall: u32, outcomes: &str) -> String {
         let mut tally = Tally::begin(Duration::ZERO);
-        let note = |outcome: char| match tally.note(&timing(rise, fall), Duration::from_secs(1), outcome == '+') {
+        let note = |outcome: char| match tally.note(
+            &timing(rise, fall),
+            Duration::from_secs(1),
+            outcome == '+',
+        ) {
             None => '.',
             Some(CheckChange::Passed) => 'P',
             Some(CheckChange::Failed) => 'F',
@@ -302,7 +364,10 @@ mod tests {
             assert_eq!(tally.note(&fall, Duration::from_secs(second), false), None);
         }
         assert_eq!(tally.note(&fall, Duration::from_secs(10), false), None);
-        assert_eq!(tally.note(&fall, Duration::from_secs(11), false), Some(CheckChange::Failed));
+        assert_eq!(
+            tally.note(&fall, Duration::from_secs(11), false),
+            Some(CheckChange::Failed)
+        );
     }
 
     /// The same from its definition: looks at the whole history each time.
@@ -311,9 +376,19 @@ mod tests {
         (0..history.len()).rev().find_map(|last| {
             let here = &history[..=last];
             let well = here.len() >= rise && here[here.len() - rise..].iter().all(|(_, ok)| *ok);
-            let counted: Vec<bool> = here.iter().filter(|outcome| counts(outcome)).map(|(_, ok)| *ok).collect();
-            let ill = counted.len() >= fall && counted[counted.len() - fall..].iter().all(|ok| !ok) && counts(&history[last]);
-            if well { Some(true) } else { ill.then_some(false) }
+            let counted: Vec<bool> = here
+                .iter()
+                .filter(|outcome| counts(outcome))
+                .map(|(_, ok)| *ok)
+                .collect();
+            let ill = counted.len() >= fall
+                && counted[counted.len() - fall..].iter().all(|ok| !ok)
+                && counts(&history[last]);
+            if well {
+                Some(true)
+            } else {
+                ill.then_some(false)
+            }
         })
     }
 

@@ -18,40 +18,76 @@ struct Bench {
 
 impl Bench {
     fn new() -> Bench {
-        Bench { temp: tempfile::tempdir().unwrap(), checks: Vec::new() }
+        Bench {
+            temp: tempfile::tempdir().unwrap(),
+            checks: Vec::new(),
+        }
     }
 
     /// A script check that passes as long as the file of its name is there.
     fn file(&mut self, name: &str, on_failure: FailurePolicy) -> &mut Timing {
         self.set(name, true);
         let path = self.temp.path().join(name);
-        self.script(name, &format!("echo looked; test -e {}", path.display()), on_failure)
+        self.script(
+            name,
+            &format!("echo looked; test -e {}", path.display()),
+            on_failure,
+        )
     }
 
     fn script(&mut self, name: &str, text: &str, on_failure: FailurePolicy) -> &mut Timing {
         let script = self.temp.path().join(format!("check-{name}"));
         fs::write(&script, format!("#!/bin/sh\n{text}\n")).unwrap();
         fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
-        let timing = Timing { interval: OFTEN, timeout: LONG, rise: 1, fall: 2, grace: Duration::ZERO };
-        self.checks.push(Check { name: name.into(), kind: CheckKind::Script { script }, timing, on_failure });
+        let timing = Timing {
+            interval: OFTEN,
+            timeout: LONG,
+            rise: 1,
+            fall: 2,
+            grace: Duration::ZERO,
+        };
+        self.checks.push(Check {
+            name: name.into(),
+            kind: CheckKind::Script { script },
+            timing,
+            on_failure,
+        });
         &mut self.checks.last_mut().unwrap().timing
     }
 
     fn set(&self, name: &str, passes: bool) {
         let path = self.temp.path().join(name);
-        let _ = if passes { fs::write(path, "") } else { fs::remove_file(path) };
+        let _ = if passes {
+            fs::write(path, "")
+        } else {
+            fs::remove_file(path)
+        };
     }
 
     fn start(&self) -> (Checks, Receiver<CheckEvent>) {
         let (told, events) = unbounded();
         let setup = Setup {
-            environment: Environment { module: "db".into(), ..Environment::default() },
+            environment: Environment {
+                module: "db".into(),
+                ..Environment::default()
+            },
             folder: self.temp.path().into(),
             context: Arc::new(|| CallContext::new("PRIM", "PRIM", "check")),
             systemd: None,
-            module: Arc::new(|name| if name == "base" { Ok(()) } else { Err(format!("{name} does not serve")) }),
+            module: Arc::new(|name| {
+                if name == "base" {
+                    Ok(())
+                } else {
+                    Err(format!("{name} does not serve"))
+                }
+            }),
         };
-        let checks = Checks::start(self.checks.clone(), setup, Arc::new(move |event| told.send(event).unwrap_or(()))).unwrap();
+        let checks = Checks::start(
+            self.checks.clone(),
+            setup,
+            Arc::new(move |event| told.send(event).unwrap_or(())),
+        )
+        .unwrap();
         (checks, events)
     }
 }
@@ -66,7 +102,11 @@ fn next(events: &Receiver<CheckEvent>) -> CheckEvent {
 
 fn fails(events: &Receiver<CheckEvent>, wanted: &str) -> (FailurePolicy, String) {
     match next(events) {
-        CheckEvent::Failed { name, on_failure, why } if name == wanted => (on_failure, why),
+        CheckEvent::Failed {
+            name,
+            on_failure,
+            why,
+        } if name == wanted => (on_failure, why),
         other => panic!("{other:?}"),
     }
 }
@@ -86,7 +126,9 @@ fn a_check_passes_fails_and_passes_again() {
     let (checks, events) = bench.start();
     checks.application(true);
     assert_eq!(next(&events), passed("sql"));
-    wait_for("status", || checks.status()[0].ok == Some(true) && checks.status()[0].output == "looked");
+    wait_for("status", || {
+        checks.status()[0].ok == Some(true) && checks.status()[0].output == "looked"
+    });
     bench.set("sql", false);
     let (on_failure, why) = fails(&events, "sql");
     assert_eq!(on_failure, FailurePolicy::Restart);
@@ -137,7 +179,9 @@ fn in_the_grace_failures_do_not_count() {
     let (checks, events) = bench.start();
     checks.application(true);
     fails(&events, "quick");
-    wait_for("looks", || checks.status()[0].output.contains("exited with status 1"));
+    wait_for("looks", || {
+        checks.status()[0].output.contains("exited with status 1")
+    });
     assert_eq!(checks.status()[0].ok, None);
     assert!(events.is_empty());
 }
@@ -146,7 +190,10 @@ fn in_the_grace_failures_do_not_count() {
 fn a_check_that_hangs_fails_and_delays_no_other() {
     let mut bench = Bench::new();
     let pid = bench.temp.path().join("pid");
-    let hang = format!("(sh -c 'echo $$ > {}; sleep 1000') & sleep 1000", pid.display());
+    let hang = format!(
+        "(sh -c 'echo $$ > {}; sleep 1000') & sleep 1000",
+        pid.display()
+    );
     let timing = bench.script("hang", &hang, FailurePolicy::Restart);
     (timing.timeout, timing.fall) = (Duration::from_secs(4), 1);
     bench.file("sql", FailurePolicy::Restart);
@@ -157,7 +204,9 @@ fn a_check_that_hangs_fails_and_delays_no_other() {
     assert!(why.contains("hung for 4s and was killed"), "{why}");
     let grandchild = fs::read_to_string(pid).unwrap().trim().parse().unwrap();
     drop(checks);
-    wait_for("the grandchild's end", || Stat::read(grandchild).is_none_or(|stat| stat.over()));
+    wait_for("the grandchild's end", || {
+        Stat::read(grandchild).is_none_or(|stat| stat.over())
+    });
 }
 
 #[test]
@@ -177,17 +226,47 @@ fn switched_off_nothing_fails() {
 #[test]
 fn other_modules_and_units() {
     let mut bench = Bench::new();
-    let timing = Timing { interval: OFTEN, timeout: LONG, rise: 1, fall: 1, grace: Duration::ZERO };
-    let check = |name: &str, kind| Check { name: name.into(), kind, timing, on_failure: FailurePolicy::Wait };
-    bench.checks.push(check("base", CheckKind::Module { module: "base".into() }));
+    let timing = Timing {
+        interval: OFTEN,
+        timeout: LONG,
+        rise: 1,
+        fall: 1,
+        grace: Duration::ZERO,
+    };
+    let check = |name: &str, kind| Check {
+        name: name.into(),
+        kind,
+        timing,
+        on_failure: FailurePolicy::Wait,
+    };
+    bench.checks.push(check(
+        "base",
+        CheckKind::Module {
+            module: "base".into(),
+        },
+    ));
     let (_checks, events) = bench.start();
     assert_eq!(next(&events), passed("base"));
-    bench.checks = vec![check("other", CheckKind::Module { module: "other".into() })];
+    bench.checks = vec![check(
+        "other",
+        CheckKind::Module {
+            module: "other".into(),
+        },
+    )];
     let (_others, events) = bench.start();
     assert_eq!(fails(&events, "other").1, "other does not serve");
-    bench.checks = vec![check("unit", CheckKind::Unit { unit: "db.service".into() })];
+    bench.checks = vec![check(
+        "unit",
+        CheckKind::Unit {
+            unit: "db.service".into(),
+        },
+    )];
     let (_units, events) = bench.start();
-    assert!(fails(&events, "unit").1.contains("systemd does not run here"));
+    assert!(
+        fails(&events, "unit")
+            .1
+            .contains("systemd does not run here")
+    );
 }
 
 #[test]

@@ -64,7 +64,13 @@ impl LogEvent {
             super::output::OutputSource::Understudy => (Kind::Application, "application"),
         };
         let (state, consequence) = (String::new(), String::new());
-        LogEvent { kind, state, reason: line.text.clone(), reason_code: code.to_owned(), consequence }
+        LogEvent {
+            kind,
+            state,
+            reason: line.text.clone(),
+            reason_code: code.to_owned(),
+            consequence,
+        }
     }
 }
 
@@ -114,12 +120,27 @@ impl EventLog {
     ///
     /// # Errors
     /// The file cannot be opened.
-    pub fn open(path: &Path, node: &str, module: &str, max_bytes: u64, keep: u32) -> io::Result<EventLog> {
+    pub fn open(
+        path: &Path,
+        node: &str,
+        module: &str,
+        max_bytes: u64,
+        keep: u32,
+    ) -> io::Result<EventLog> {
         let files = LogWriter::open(path, max_bytes.max(limits::LOG_MIN), keep.min(limits::LOGS))?;
         let recent: VecDeque<Entry> = last_entries(path, limits::RECENT)?.into();
         let last = recent.back().map_or(0, |entry| entry.seq);
-        let state = Mutex::new(LogState { files, last, recent });
-        Ok(EventLog { node: node.to_owned(), module: module.to_owned(), state, news: Condvar::new() })
+        let state = Mutex::new(LogState {
+            files,
+            last,
+            recent,
+        });
+        Ok(EventLog {
+            node: node.to_owned(),
+            module: module.to_owned(),
+            state,
+            news: Condvar::new(),
+        })
     }
 
     /// Writes one event and gives back its number. Those who follow have it even when the disk does not.
@@ -178,12 +199,22 @@ impl EventLog {
         }
         let oldest = state.recent.front().map_or(0, |entry| entry.seq);
         if after + 1 >= oldest {
-            return state.recent.iter().filter(|entry| entry.seq > after).take(most).cloned().collect();
+            return state
+                .recent
+                .iter()
+                .filter(|entry| entry.seq > after)
+                .take(most)
+                .cloned()
+                .collect();
         }
         // Who is that far behind reads what the disk has. The lock stays taken: files that are put aside meanwhile would be
         // missed.
         let found = entries_after(state.files.path(), after, most).unwrap_or_default();
-        if found.is_empty() { state.recent.iter().take(most).cloned().collect() } else { found }
+        if found.is_empty() {
+            state.recent.iter().take(most).cloned().collect()
+        } else {
+            found
+        }
     }
 
     /// Number of the last event: where who follows begins.
@@ -204,7 +235,10 @@ fn cut(mut text: String) -> String {
     // Two such texts, with every byte escaped, are still within the bound of a line.
     let most = limits::EVENT / 4;
     if text.len() > most {
-        let end = (0..=most).rev().find(|&at| text.is_char_boundary(at)).unwrap_or(0);
+        let end = (0..=most)
+            .rev()
+            .find(|&at| text.is_char_boundary(at))
+            .unwrap_or(0);
         text.truncate(end);
         text.push('…');
     }
@@ -224,14 +258,26 @@ struct LogWriter {
 
 impl LogWriter {
     fn open(path: &Path, most: u64, keep: u32) -> io::Result<LogWriter> {
-        let mut file = OpenOptions::new().read(true).append(true).create(true).mode(0o640).open(path)?;
+        let mut file = OpenOptions::new()
+            .read(true)
+            .append(true)
+            .create(true)
+            .mode(0o640)
+            .open(path)?;
         let size = file.metadata()?.len();
         let mut last = [b'\n'];
         if size > 0 {
             file.seek(SeekFrom::Start(size - 1))?;
             file.read_exact(&mut last)?;
         }
-        Ok(LogWriter { path: path.to_owned(), most, keep, file, size, torn: last != *b"\n" })
+        Ok(LogWriter {
+            path: path.to_owned(),
+            most,
+            keep,
+            file,
+            size,
+            torn: last != *b"\n",
+        })
     }
 
     fn path(&self) -> &Path {
@@ -248,7 +294,11 @@ impl LogWriter {
         }
         let written = self.file.write_all(&line);
         self.torn = written.is_err();
-        self.size = if self.torn { self.file.metadata().map_or(self.size, |data| data.len()) } else { self.size + line.len() as u64 };
+        self.size = if self.torn {
+            self.file.metadata().map_or(self.size, |data| data.len())
+        } else {
+            self.size + line.len() as u64
+        };
         written
     }
 
@@ -282,7 +332,9 @@ fn rename(from: &Path, to: &Path) -> io::Result<()> {
 
 /// The files that are there, youngest first.
 fn youngest_first(path: &Path) -> impl Iterator<Item = PathBuf> {
-    let older = (1..=limits::LOGS).map(|number| aside(path, number)).take_while(|path| path.exists());
+    let older = (1..=limits::LOGS)
+        .map(|number| aside(path, number))
+        .take_while(|path| path.exists());
     std::iter::once(path.to_owned()).chain(older.collect::<Vec<_>>())
 }
 

@@ -5,7 +5,13 @@ use std::sync::Arc;
 
 fn event(text: &str) -> LogEvent {
     let (state, consequence) = ("PRIM".into(), "replies are held".into());
-    LogEvent { kind: Kind::State, state, reason: text.into(), reason_code: "holding".into(), consequence }
+    LogEvent {
+        kind: Kind::State,
+        state,
+        reason: text.into(),
+        reason_code: "holding".into(),
+        consequence,
+    }
 }
 
 fn reasons(entries: &[Entry]) -> Vec<&str> {
@@ -21,12 +27,30 @@ fn lines_say_when_where_why_and_what_follows() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db.log");
     open(&path).append(event("node2 is lost")).unwrap();
-    let line: serde_json::Value = serde_json::from_str(&fs::read_to_string(&path).unwrap()).unwrap();
-    assert_eq!((&line["schema"], &line["seq"], &line["node"], &line["module"]), (&1.into(), &1.into(), &"node1".into(), &"db".into()));
-    assert_eq!((&line["kind"], &line["state"], &line["reason_code"]), (&"state".into(), &"PRIM".into(), &"holding".into()));
-    assert_eq!((&line["reason"], &line["consequence"]), (&"node2 is lost".into(), &"replies are held".into()));
+    let line: serde_json::Value =
+        serde_json::from_str(&fs::read_to_string(&path).unwrap()).unwrap();
+    assert_eq!(
+        (
+            &line["schema"],
+            &line["seq"],
+            &line["node"],
+            &line["module"]
+        ),
+        (&1.into(), &1.into(), &"node1".into(), &"db".into())
+    );
+    assert_eq!(
+        (&line["kind"], &line["state"], &line["reason_code"]),
+        (&"state".into(), &"PRIM".into(), &"holding".into())
+    );
+    assert_eq!(
+        (&line["reason"], &line["consequence"]),
+        (&"node2 is lost".into(), &"replies are held".into())
+    );
     let time = line["time"].as_str().unwrap();
-    assert!(humantime::parse_rfc3339(time).is_ok() && time.contains('.'), "{time}");
+    assert!(
+        humantime::parse_rfc3339(time).is_ok() && time.contains('.'),
+        "{time}"
+    );
 }
 
 #[test]
@@ -34,7 +58,12 @@ fn numbers_go_on_and_a_torn_line_harms_no_other() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db.log");
     open(&path).append(event("one")).unwrap();
-    OpenOptions::new().append(true).open(&path).unwrap().write_all(b"{\"schema\":1,\"seq\":2,\"ti").unwrap();
+    OpenOptions::new()
+        .append(true)
+        .open(&path)
+        .unwrap()
+        .write_all(b"{\"schema\":1,\"seq\":2,\"ti")
+        .unwrap();
     let log = open(&path);
     assert_eq!(reasons(&log.tail(10).unwrap()), ["one"]);
     assert_eq!(log.append(event("two")).unwrap(), 2);
@@ -56,7 +85,11 @@ fn what_was_cut_at_every_byte_is_opened() {
         let before = log.tail(10).unwrap().len();
         log.append(event("next")).unwrap();
         let now = read(&path, 10).unwrap();
-        assert_eq!((now.len(), now.last().unwrap().seq), (before + 1, before as u64 + 1), "cut at {length}");
+        assert_eq!(
+            (now.len(), now.last().unwrap().seq),
+            (before + 1, before as u64 + 1),
+            "cut at {length}"
+        );
     }
 }
 
@@ -69,7 +102,10 @@ fn files_are_put_aside_and_only_so_many_are_kept() {
     for _ in 0..300 {
         log.append(event(&text)).unwrap();
     }
-    let mut names: Vec<String> = fs::read_dir(temp.path()).unwrap().map(|file| file.unwrap().file_name().into_string().unwrap()).collect();
+    let mut names: Vec<String> = fs::read_dir(temp.path())
+        .unwrap()
+        .map(|file| file.unwrap().file_name().into_string().unwrap())
+        .collect();
     names.sort();
     assert_eq!(names, ["db.log", "db.log.1", "db.log.2"]);
     for name in names {
@@ -83,7 +119,10 @@ fn files_are_put_aside_and_only_so_many_are_kept() {
     let far = entries_after(&path, 5, 10).unwrap();
     assert_eq!((far.len(), far[0].seq), (10, kept[0].seq));
     let near = entries_after(&path, 290, 100).unwrap();
-    assert_eq!(near.iter().map(|entry| entry.seq).collect::<Vec<_>>(), (291..=300).collect::<Vec<_>>());
+    assert_eq!(
+        near.iter().map(|entry| entry.seq).collect::<Vec<_>>(),
+        (291..=300).collect::<Vec<_>>()
+    );
 }
 
 #[test]
@@ -122,5 +161,8 @@ fn long_texts_are_cut() {
 #[test]
 fn kinds_of_a_later_version_are_read() {
     let line = r#"{"schema":1,"seq":1,"time":"t","node":"n","module":"m","kind":"new","reason":"r","reason_code":"c","more":1}"#;
-    assert_eq!(serde_json::from_str::<Entry>(line).unwrap().kind, Kind::Other);
+    assert_eq!(
+        serde_json::from_str::<Entry>(line).unwrap().kind,
+        Kind::Other
+    );
 }

@@ -28,7 +28,13 @@ pub struct Packet<'a> {
 impl<'a> Packet<'a> {
     /// For the wire.
     pub fn encode(&self) -> Vec<u8> {
-        [&self.from.0.to_le_bytes()[..], &self.epoch.to_le_bytes(), &self.seq.to_le_bytes(), self.bytes].concat()
+        [
+            &self.from.0.to_le_bytes()[..],
+            &self.epoch.to_le_bytes(),
+            &self.seq.to_le_bytes(),
+            self.bytes,
+        ]
+        .concat()
     }
 
     /// From the wire.
@@ -37,7 +43,12 @@ impl<'a> Packet<'a> {
         let from = NodeId(u16::from_le_bytes(fixed[..2].try_into().ok()?));
         let epoch = u64::from_le_bytes(fixed[2..10].try_into().ok()?);
         let seq = u64::from_le_bytes(fixed[10..].try_into().ok()?);
-        Some(Packet { from, epoch, seq, bytes })
+        Some(Packet {
+            from,
+            epoch,
+            seq,
+            bytes,
+        })
     }
 }
 
@@ -54,7 +65,11 @@ impl Window {
     /// The node speaks as `epoch` now: earlier ones are replays.
     fn begin(&mut self, epoch: u64) {
         if epoch > self.epoch {
-            *self = Window { epoch, highest: 0, seen: 0 };
+            *self = Window {
+                epoch,
+                highest: 0,
+                seen: 0,
+            };
         }
     }
 
@@ -70,7 +85,10 @@ impl Window {
             self.highest = seq;
             return true;
         }
-        let bit = u32::try_from(self.highest - seq).ok().and_then(|back| 1u128.checked_shl(back)).unwrap_or(0);
+        let bit = u32::try_from(self.highest - seq)
+            .ok()
+            .and_then(|back| 1u128.checked_shl(back))
+            .unwrap_or(0);
         let first = bit != 0 && self.seen & bit == 0;
         self.seen |= bit;
         first
@@ -103,17 +121,31 @@ impl Servers {
     /// `me` is the server that the configuration here names.
     pub fn new(cluster: &Cluster, me: NodeId, serials: Serials) -> Servers {
         let own = cluster.serial_of(me);
-        Servers { serials, own, heard: BTreeMap::new(), stale: BTreeMap::new(), replaced: own }
+        Servers {
+            serials,
+            own,
+            heard: BTreeMap::new(),
+            stale: BTreeMap::new(),
+            replaced: own,
+        }
     }
 
     /// What is said to a node; none: nobody was ever replaced.
     pub fn say(&self, to: NodeId) -> Option<Said> {
-        let said = Said { own: self.own, expected: self.serials.get(to) };
+        let said = Said {
+            own: self.own,
+            expected: self.serials.get(to),
+        };
         (said != Said::default()).then_some(said)
     }
 
     /// A node said this; what follows goes to `events`.
-    pub fn hear(&mut self, from: NodeId, said: Option<Said>, events: &mut impl Extend<BeatEvent>) -> Speaker {
+    pub fn hear(
+        &mut self,
+        from: NodeId,
+        said: Option<Said>,
+        events: &mut impl Extend<BeatEvent>,
+    ) -> Speaker {
         let said = said.unwrap_or_default();
         let serial = self.serials.get(from);
         if said.own < serial {
@@ -126,7 +158,10 @@ impl Servers {
         self.stale.remove(&from);
         if said.expected > self.replaced {
             self.replaced = said.expected;
-            events.extend([BeatEvent::Replaced { by: from, serial: said.expected }]);
+            events.extend([BeatEvent::Replaced {
+                by: from,
+                serial: said.expected,
+            }]);
         }
         match self.heard.insert(from, said.own) {
             Some(before) if before < said.own => Speaker::Successor,
@@ -143,7 +178,12 @@ mod tests {
 
     #[test]
     fn what_is_encoded_is_decoded() {
-        let packet = Packet { from: NodeId(3), epoch: 4, seq: 5, bytes: b"share map" };
+        let packet = Packet {
+            from: NodeId(3),
+            epoch: 4,
+            seq: 5,
+            bytes: b"share map",
+        };
         assert_eq!(Packet::decode(&packet.encode()), Some(packet));
         assert_eq!(Packet::decode(&packet.encode()[..FIXED - 1]), None);
     }

@@ -122,15 +122,39 @@ impl Beats {
     ///
     /// # Errors
     /// A network's address that cannot be used, by name; no node `me`; no random bytes.
-    pub fn start(cluster: &Cluster, origin: Origin, (keys, serials): (Keys, Serials), sender: Sender<BeatEvent>) -> io::Result<Beats> {
+    pub fn start(
+        cluster: &Cluster,
+        origin: Origin,
+        (keys, serials): (Keys, Serials),
+        sender: Sender<BeatEvent>,
+    ) -> io::Result<Beats> {
         let links = BeatSockets::open(cluster, origin.me, &keys)?;
         let views = Mutex::default();
         let (facts, farm, ended) = (AtomicU64::new(0), AtomicU64::new(0), AtomicBool::new(false));
-        let shared = Arc::new(BeatsShared { links, epoch: origin.epoch, facts, farm, ended, views });
+        let shared = Arc::new(BeatsShared {
+            links,
+            epoch: origin.epoch,
+            facts,
+            farm,
+            ended,
+            views,
+        });
         let (wake, woken) = UnixStream::pair()?;
-        let runner = Runner::new(shared.clone(), cluster.profile, origin, (keys, Servers::new(cluster, origin.me, serials)), sender);
-        let thread = std::thread::Builder::new().name("beats".into()).spawn(move || runner.run(&woken))?;
-        Ok(Beats { shared, wake, thread: Some(thread) })
+        let runner = Runner::new(
+            shared.clone(),
+            cluster.profile,
+            origin,
+            (keys, Servers::new(cluster, origin.me, serials)),
+            sender,
+        );
+        let thread = std::thread::Builder::new()
+            .name("beats".into())
+            .spawn(move || runner.run(&woken))?;
+        Ok(Beats {
+            shared,
+            wake,
+            thread: Some(thread),
+        })
     }
 
     /// The number of this start of the daemon.
@@ -145,12 +169,20 @@ impl Beats {
 
     /// Whether a node is there. Of oneself and of unknown ones nothing is known.
     pub fn presence(&self, node: NodeId) -> Presence {
-        self.shared.views.lock().get(&node).map_or(Presence::Unknown, |view| view.presence)
+        self.shared
+            .views
+            .lock()
+            .get(&node)
+            .map_or(Presence::Unknown, |view| view.presence)
     }
 
     /// The networks to a node.
     pub fn links(&self, node: NodeId) -> Vec<LinkView> {
-        self.shared.views.lock().get(&node).map_or_else(Vec::new, |view| view.links.clone())
+        self.shared
+            .views
+            .lock()
+            .get(&node)
+            .map_or_else(Vec::new, |view| view.links.clone())
     }
 
     /// Sends bytes to the farms of another node over every network; they arrive once or not at all.
@@ -159,17 +191,33 @@ impl Beats {
     /// More than [`limits::FARM`] bytes, no such node, or no network that takes it.
     pub fn send_farm(&self, to: NodeId, bytes: &[u8]) -> io::Result<()> {
         if bytes.len() > limits::FARM {
-            let told = format!("a datagram of {} bytes is too long: at most {}", bytes.len(), limits::FARM);
+            let told = format!(
+                "a datagram of {} bytes is too long: at most {}",
+                bytes.len(),
+                limits::FARM
+            );
             return Err(io::Error::new(io::ErrorKind::InvalidInput, told));
         }
         let seq = self.shared.farm.fetch_add(1, Ordering::Relaxed) + 1;
-        let packet = Packet { from: self.shared.links.me, epoch: self.shared.epoch, seq, bytes };
-        self.shared.links.send_everywhere(FARM, to, &packet.encode())
+        let packet = Packet {
+            from: self.shared.links.me,
+            epoch: self.shared.epoch,
+            seq,
+            bytes,
+        };
+        self.shared
+            .links
+            .send_everywhere(FARM, to, &packet.encode())
     }
 
     /// Ports in use, in order of networks: of interest when the port was 0.
     pub fn addresses(&self) -> Vec<SocketAddr> {
-        self.shared.links.sockets.iter().filter_map(|socket| socket.local_addr().ok()).collect()
+        self.shared
+            .links
+            .sockets
+            .iter()
+            .filter_map(|socket| socket.local_addr().ok())
+            .collect()
     }
 }
 
@@ -203,7 +251,12 @@ impl BeatSockets {
     fn open(cluster: &Cluster, me: NodeId, keys: &Keys) -> io::Result<BeatSockets> {
         let port = cluster.ports.heartbeat;
         let own = cluster.nodes.iter().find(|node| node.id == me);
-        let own = own.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "this node is not in cluster.toml"))?;
+        let own = own.ok_or_else(|| {
+            io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "this node is not in cluster.toml",
+            )
+        })?;
         let (mut binds, mut sockets) = (Vec::new(), Vec::new());
         let mut of_network = Vec::new();
         for network in &own.networks {
@@ -211,7 +264,12 @@ impl BeatSockets {
             // Networks of one address share a socket.
             let at = binds.iter().position(|known| *known == bind);
             let at = if network.heartbeat && at.is_none() {
-                let told = |error: io::Error| io::Error::new(error.kind(), format!("cannot use {bind} for heartbeats: {error}"));
+                let told = |error: io::Error| {
+                    io::Error::new(
+                        error.kind(),
+                        format!("cannot use {bind} for heartbeats: {error}"),
+                    )
+                };
                 sockets.push(super::datagrams(bind).map_err(told)?);
                 binds.push(bind);
                 Some(sockets.len() - 1)
@@ -225,13 +283,20 @@ impl BeatSockets {
             let pairs = node.networks.iter().zip(&of_network);
             let route = pairs.map(|(network, socket)| {
                 let to = SocketAddr::new(network.advertise, port);
-                socket.filter(|_| network.heartbeat).map(|socket| BeatRoute { socket, to })
+                socket
+                    .filter(|_| network.heartbeat)
+                    .map(|socket| BeatRoute { socket, to })
             });
             (node.id, route.collect())
         });
         let routes = routes.collect();
         let sealer = DatagramSealer::new(&keys.ring()).map_err(io::Error::other)?;
-        Ok(BeatSockets { me, sockets, routes, sealer: RwLock::new(Arc::new(sealer)) })
+        Ok(BeatSockets {
+            me,
+            sockets,
+            routes,
+            sealer: RwLock::new(Arc::new(sealer)),
+        })
     }
 
     fn route(&self, node: NodeId, network: usize) -> Option<BeatRoute> {
@@ -241,13 +306,20 @@ impl BeatSockets {
     /// Never blocks; what cannot be sent is lost, as on a network.
     fn send(&self, kind: u8, to: NodeId, route: BeatRoute, plain: &[u8]) -> io::Result<()> {
         let sealer = self.sealer.read().clone();
-        let sealed = sealer.seal(kind, to.0, plain).map_err(|error: DatagramError| io::Error::other(error))?;
-        self.sockets[route.socket].send_to(&sealed, route.to).map(|_| ())
+        let sealed = sealer
+            .seal(kind, to.0, plain)
+            .map_err(|error: DatagramError| io::Error::other(error))?;
+        self.sockets[route.socket]
+            .send_to(&sealed, route.to)
+            .map(|_| ())
     }
 
     fn send_everywhere(&self, kind: u8, to: NodeId, plain: &[u8]) -> io::Result<()> {
         let routes = self.routes.get(&to).map_or(&[][..], |routes| routes);
-        let mut outcome = Err(io::Error::new(io::ErrorKind::NotFound, "no network with heartbeats leads to this node"));
+        let mut outcome = Err(io::Error::new(
+            io::ErrorKind::NotFound,
+            "no network with heartbeats leads to this node",
+        ));
         for route in routes.iter().flatten() {
             match self.send(kind, to, *route, plain) {
                 Ok(()) => outcome = Ok(()),
@@ -268,16 +340,22 @@ const FILE: &str = "epoch";
 /// # Errors
 /// The state directory cannot be written, for another reason than a full disk.
 pub fn next_epoch(state: &Path) -> io::Result<u64> {
-    let clock = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+    let clock = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |since| since.as_secs());
     next_after(state, clock)
 }
 
 fn next_after(state: &Path, clock: u64) -> io::Result<u64> {
     let path = state.join(FILE);
-    let told = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+    let told =
+        |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
     let last = match std::fs::read_to_string(&path) {
         Ok(text) => text.trim().parse::<u64>().unwrap_or_else(|_| {
-            tracing::warn!("{} holds no number: the clock is used instead", path.display());
+            tracing::warn!(
+                "{} holds no number: the clock is used instead",
+                path.display()
+            );
             0
         }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
@@ -288,7 +366,12 @@ fn next_after(state: &Path, clock: u64) -> io::Result<u64> {
     match durable::renew(&path, format!("{next}\n").as_bytes()) {
         // No room was set aside for it. The clock gives the next start a higher one, unless it steps back.
         // A node whose daemon does not start is worse off.
-        Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+            ) =>
+        {
             tracing::warn!(%error, "{} could not be written: make room there", path.display());
         }
         written => written.map_err(told)?,
@@ -304,7 +387,9 @@ pub fn boot_id() -> io::Result<Uuid> {
     let path = "/proc/sys/kernel/random/boot_id";
     let told = |why: String| io::Error::other(format!("{path}: {why}"));
     let text = std::fs::read_to_string(path).map_err(|error| told(error.to_string()))?;
-    text.trim().parse().map_err(|error: uuid::Error| told(error.to_string()))
+    text.trim()
+        .parse()
+        .map_err(|error: uuid::Error| told(error.to_string()))
 }
 
 // The thread. It never waits for anything but its sockets and its clock: locks are only tried, events go to a list when nobody takes them.
@@ -344,15 +429,43 @@ impl Runner {
     ) -> Runner {
         let other = |(&node, routes): (&NodeId, &Vec<_>)| {
             let networks = u8::try_from(routes.len()).unwrap_or(u8::MAX);
-            let peer = Peer::new(node, networks, profile, origin.epoch, origin.boot, Duration::ZERO);
-            (node, BeatPeer { peer, steady: false, window: Window::default() })
+            let peer = Peer::new(
+                node,
+                networks,
+                profile,
+                origin.epoch,
+                origin.boot,
+                Duration::ZERO,
+            );
+            (
+                node,
+                BeatPeer {
+                    peer,
+                    steady: false,
+                    window: Window::default(),
+                },
+            )
         };
         let others = shared.links.routes.iter().map(other).collect();
         let ring = keys.ring();
         let opener = DatagramOpener::new(ring.clone());
         let (start, waiting) = (Instant::now(), VecDeque::new());
         let (nonsense, unsent) = (Quiet::default(), Quiet::default());
-        Runner { shared, profile, me: origin.me, keys, servers, ring, opener, others, start, sender, waiting, nonsense, unsent }
+        Runner {
+            shared,
+            profile,
+            me: origin.me,
+            keys,
+            servers,
+            ring,
+            opener,
+            others,
+            start,
+            sender,
+            waiting,
+            nonsense,
+            unsent,
+        }
     }
 
     pub fn run(mut self, woken: &UnixStream) {
@@ -365,7 +478,11 @@ impl Runner {
                 // What was sent to us while we did not run is heard before anybody is judged.
                 self.receive_all();
                 self.tick();
-                due = if now >= due + self.profile.pulse { now } else { due } + self.profile.pulse;
+                due = if now >= due + self.profile.pulse {
+                    now
+                } else {
+                    due
+                } + self.profile.pulse;
             } else {
                 self.wait(woken, due - now);
                 self.receive_all();
@@ -379,9 +496,18 @@ impl Runner {
     }
 
     fn wait(&self, woken: &UnixStream, longest: Duration) {
-        let mut fds: Vec<PollFd<'_>> = self.shared.links.sockets.iter().map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
+        let mut fds: Vec<PollFd<'_>> = self
+            .shared
+            .links
+            .sockets
+            .iter()
+            .map(|socket| PollFd::new(socket, PollFlags::IN))
+            .collect();
         fds.push(PollFd::new(woken, PollFlags::IN));
-        let timeout = Timespec { tv_sec: longest.as_secs() as i64, tv_nsec: longest.subsec_nanos().into() };
+        let timeout = Timespec {
+            tv_sec: longest.as_secs() as i64,
+            tv_nsec: longest.subsec_nanos().into(),
+        };
         // Interrupted or not: the loop looks at everything anyway.
         let _ = poll(&mut fds, Some(&timeout));
     }
@@ -414,10 +540,17 @@ impl Runner {
             }
             FARM => {
                 let packet = Packet::decode(plain).ok_or(DatagramError::Stranger)?;
-                let Some(other) = self.others.get_mut(&packet.from) else { return Err(DatagramError::Stranger) };
+                let Some(other) = self.others.get_mut(&packet.from) else {
+                    return Err(DatagramError::Stranger);
+                };
                 // The window of a start of ours is empty: only the beats tell a node that is there from a recording.
-                if other.peer.epoch() == Some(packet.epoch) && other.window.take(packet.epoch, packet.seq) {
-                    let event = BeatEvent::Farm { from: packet.from, bytes: packet.bytes.to_vec() };
+                if other.peer.epoch() == Some(packet.epoch)
+                    && other.window.take(packet.epoch, packet.seq)
+                {
+                    let event = BeatEvent::Farm {
+                        from: packet.from,
+                        bytes: packet.bytes.to_vec(),
+                    };
                     // Behind a reader that does not keep up they are lost, as on a network.
                     if self.waiting.len() < limits::EVENTS_KEPT {
                         self.waiting.push_back(event);
@@ -431,10 +564,17 @@ impl Runner {
 
     /// A beat counts for the network whose socket it came to, so that one network cannot speak for another one.
     fn beat(&mut self, socket: usize, beat: &Beat) {
-        let right_place = self.shared.links.route(beat.from, usize::from(beat.network)).is_some_and(|route| route.socket == socket);
+        let right_place = self
+            .shared
+            .links
+            .route(beat.from, usize::from(beat.network))
+            .is_some_and(|route| route.socket == socket);
         let now = self.now();
         if let Some(other) = self.others.get_mut(&beat.from).filter(|_| right_place) {
-            match self.servers.hear(beat.from, beat.servers, &mut self.waiting) {
+            match self
+                .servers
+                .hear(beat.from, beat.servers, &mut self.waiting)
+            {
                 Speaker::Stale => return,
                 Speaker::Successor => {
                     other.peer.successor();
@@ -468,14 +608,35 @@ impl Runner {
         let mut views = BTreeMap::new();
         for (&node, other) in &mut self.others {
             let (changes, stall) = other.peer.tick(now);
-            stalled = [stalled, stall].into_iter().flatten().max_by_key(|stall| stall.late);
-            self.waiting.extend(changes.into_iter().map(|change| BeatEvent::Change { node, change }));
+            stalled = [stalled, stall]
+                .into_iter()
+                .flatten()
+                .max_by_key(|stall| stall.late);
+            self.waiting.extend(
+                changes
+                    .into_iter()
+                    .map(|change| BeatEvent::Change { node, change }),
+            );
             let steady = other.peer.steady(now);
             if std::mem::replace(&mut other.steady, steady) != steady {
                 self.waiting.push_back(BeatEvent::Steady { node, steady });
             }
-            let links = other.peer.links().map(|(network, state, silence)| LinkView { network, state, silence }).collect();
-            views.insert(node, PeerView { presence: other.peer.presence(), links });
+            let links = other
+                .peer
+                .links()
+                .map(|(network, state, silence)| LinkView {
+                    network,
+                    state,
+                    silence,
+                })
+                .collect();
+            views.insert(
+                node,
+                PeerView {
+                    presence: other.peer.presence(),
+                    links,
+                },
+            );
         }
         if let Some(stall) = stalled {
             tracing::warn!(late = ?stall.late, suspect = stall.suspect, "this process did not run for a while");
@@ -492,9 +653,16 @@ impl Runner {
         let links = &self.shared.links;
         for (&node, other) in &mut self.others {
             for network in 0..links.routes.get(&node).map_or(0, Vec::len) {
-                let Some(route) = links.route(node, network) else { continue };
-                let Some(beat) = other.peer.beat(self.me, network as u8, facts) else { continue };
-                let beat = Beat { servers: self.servers.say(node), ..beat };
+                let Some(route) = links.route(node, network) else {
+                    continue;
+                };
+                let Some(beat) = other.peer.beat(self.me, network as u8, facts) else {
+                    continue;
+                };
+                let beat = Beat {
+                    servers: self.servers.say(node),
+                    ..beat
+                };
                 if let Err(error) = links.send(BEAT, node, route, &beat.encode())
                     && let Some(unsaid) = self.unsent.say()
                 {

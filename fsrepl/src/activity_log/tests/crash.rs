@@ -55,7 +55,10 @@ fn play(steps: &[Step], slots: usize, floor: u64) -> Run {
     for step in steps {
         let settle = |due: &mut Vec<Due>, stable: Seq| {
             let now = recorder.writes();
-            for d in due.iter_mut().filter(|d| d.until.is_none() && d.seq.is_some_and(|s| s <= stable)) {
+            for d in due
+                .iter_mut()
+                .filter(|d| d.until.is_none() && d.seq.is_some_and(|s| s <= stable))
+            {
                 d.until = Some(now);
             }
         };
@@ -64,14 +67,24 @@ fn play(steps: &[Step], slots: usize, floor: u64) -> Run {
                 let op = activity_log.begin();
                 let key = mark(&op, *aspect, *object, *extent);
                 seq += 1;
-                due.push(Due { key, seq: Some(seq), from: recorder.writes(), until: None });
+                due.push(Due {
+                    key,
+                    seq: Some(seq),
+                    from: recorder.writes(),
+                    until: None,
+                });
                 op.finish(seq);
             }
             Step::TakeOff(object) => {
                 let op = activity_log.begin();
                 let key = mark(&op, 2, *object, 0);
                 flying.push((op, due.len()));
-                due.push(Due { key, seq: None, from: recorder.writes(), until: None });
+                due.push(Due {
+                    key,
+                    seq: None,
+                    from: recorder.writes(),
+                    until: None,
+                });
             }
             Step::Land => {
                 if let Some((op, at)) = flying.pop() {
@@ -107,7 +120,8 @@ fn mark(op: &LoggedOp<'_>, aspect: u8, object: u64, extent: u64) -> MarkKey {
     let object = ObjectId(object);
     match aspect {
         0 => {
-            op.mark_extent(object, extent * limits::JOURNAL_EXTENT + 5, 10).unwrap();
+            op.mark_extent(object, extent * limits::JOURNAL_EXTENT + 5, 10)
+                .unwrap();
             MarkKey::extent(object, extent)
         }
         1 => {
@@ -129,7 +143,9 @@ fn unmarked(run: &Run, lost: usize, seed: u64) -> Result<(), String> {
         let sectors = 8 * run.recorder.blocks(cut);
         for density in 0..4 {
             let blocks = run.recorder.after(cut.saturating_sub(lost), || {
-                random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                random = random
+                    .wrapping_mul(6_364_136_223_846_793_005)
+                    .wrapping_add(1);
                 density == 3 || (random >> 33) % 3 < density
             });
             unmarked_in(run, cut, &blocks)?;
@@ -153,7 +169,12 @@ fn unmarked_in(run: &Run, cut: usize, blocks: &[Block]) -> Result<(), String> {
         return Err(format!("cut {cut}: taken for damage"));
     }
     let due = |d: &&Due| d.from <= cut && d.until.is_none_or(|u| cut < u);
-    match run.due.iter().filter(due).find(|d| !found.dirty.covers(d.key)) {
+    match run
+        .due
+        .iter()
+        .filter(due)
+        .find(|d| !found.dirty.covers(d.key))
+    {
         Some(due) => Err(format!("cut {cut}: {:?} is not marked", due.key)),
         None => Ok(()),
     }
@@ -176,7 +197,10 @@ fn without_the_flush_before_the_change_marks_are_lost() {
     let steps: Vec<_> = (0..50).map(|n| Step::Change(2, 1 + n, 0)).collect();
     let run = play(&steps, 64, 60);
     assert_eq!(unmarked(&run, 0, 7), Ok(()));
-    assert!(unmarked(&run, 1, 7).is_err(), "the test must see a device that lies");
+    assert!(
+        unmarked(&run, 1, 7).is_err(),
+        "the test must see a device that lies"
+    );
 }
 
 #[test]
@@ -189,7 +213,11 @@ fn the_ring_wraps_with_cuts_inside() {
         }
     }
     let run = play(&steps, 200, 60);
-    assert!(run.recorder.writes() > 3 * record::ring_len(200), "{}", run.recorder.writes());
+    assert!(
+        run.recorder.writes() > 3 * record::ring_len(200),
+        "{}",
+        run.recorder.writes()
+    );
     assert_eq!(unmarked(&run, 0, 11), Ok(()));
 }
 
@@ -203,10 +231,24 @@ fn a_large_write_torn_anywhere_is_no_damage() {
     let before = recorder.writes();
     // The table is full: one mark more merges many, in several records at once.
     touch(&activity_log, 7, 0);
-    assert!(recorder.0.lock().writes[before..].iter().any(|(_, blocks)| blocks.len() > 1));
+    assert!(
+        recorder.0.lock().writes[before..]
+            .iter()
+            .any(|(_, blocks)| blocks.len() > 1)
+    );
     let due = (0..4096)
-        .map(|n| Due { key: attrs(300 * (n + 1)), seq: None, from: before, until: None })
-        .chain([Due { key: attrs(7), seq: None, from: recorder.writes(), until: None }])
+        .map(|n| Due {
+            key: attrs(300 * (n + 1)),
+            seq: None,
+            from: before,
+            until: None,
+        })
+        .chain([Due {
+            key: attrs(7),
+            seq: None,
+            from: recorder.writes(),
+            until: None,
+        }])
         .collect();
     let mut run = Run { recorder, due };
     let mut tape = std::mem::take(&mut *run.recorder.0.lock());
@@ -215,7 +257,11 @@ fn a_large_write_torn_anywhere_is_no_damage() {
     run.recorder.0.lock().writes = tape.writes;
     run.recorder.0.lock().base = tape.base;
     let base = run.recorder.after(before, || true);
-    *run.recorder.0.lock() = Tape { base, writes: rest, ..Tape::default() };
+    *run.recorder.0.lock() = Tape {
+        base,
+        writes: rest,
+        ..Tape::default()
+    };
     run.due.iter_mut().for_each(|d| d.from -= before);
     for seed in 0..8 {
         assert_eq!(unmarked(&run, 0, seed), Ok(()));

@@ -52,13 +52,17 @@ impl Inode {
     fn settle(&mut self, range: std::ops::Range<usize>) {
         self.durable.resize(self.current.len(), 0);
         self.durable[range.clone()].copy_from_slice(&self.current[range.clone()]);
-        self.loose.retain(|sector| !range.contains(&(sector * SECTOR)));
+        self.loose
+            .retain(|sector| !range.contains(&(sector * SECTOR)));
     }
 
     fn after_cut(&self, dice: &mut Dice) -> Vec<u8> {
         let mut bytes = self.durable.clone();
         if bytes.len() != self.current.len() && !dice.one_in(4) {
-            bytes.resize(dice.below(self.current.len() as u64 / SECTOR as u64 + 1) as usize * SECTOR, 0);
+            bytes.resize(
+                dice.below(self.current.len() as u64 / SECTOR as u64 + 1) as usize * SECTOR,
+                0,
+            );
         } else if dice.one_in(2) {
             bytes.resize(self.current.len(), 0);
         }
@@ -114,11 +118,25 @@ pub struct SimDisk(pub Arc<Mutex<World>>);
 impl SimDisk {
     /// A disk that holds this log.
     pub fn new(log: Kept, dice: Dice) -> SimDisk {
-        let inode = log.map(|bytes| Inode { durable: bytes.clone(), current: bytes, loose: BTreeSet::new() });
+        let inode = log.map(|bytes| Inode {
+            durable: bytes.clone(),
+            current: bytes,
+            loose: BTreeSet::new(),
+        });
         let names = inode.iter().map(|_| ("dirty-log".to_owned(), 0)).collect();
         let files = inode.into_iter().collect();
-        let world =
-            World { dice, files, names, pending: Vec::new(), judge: None, lie: None, cut_in: None, fails: false, full: false, left: None };
+        let world = World {
+            dice,
+            files,
+            names,
+            pending: Vec::new(),
+            judge: None,
+            lie: None,
+            cut_in: None,
+            fails: false,
+            full: false,
+            left: None,
+        };
         SimDisk(Arc::new(Mutex::new(world)))
     }
 
@@ -139,7 +157,10 @@ pub fn blocks(log: Kept) -> Result<Vec<Block>, MarksLost> {
     if bytes.len() % BLOCK != 0 {
         return Err(MarksLost::Size);
     }
-    Ok(bytes.chunks_exact(BLOCK).map(|chunk| Block(chunk.try_into().unwrap())).collect())
+    Ok(bytes
+        .chunks_exact(BLOCK)
+        .map(|chunk| Block(chunk.try_into().unwrap()))
+        .collect())
 }
 
 fn off() -> io::Error {
@@ -150,7 +171,9 @@ impl World {
     fn after_cut(&mut self) -> Kept {
         let mut names = self.names.clone();
         let kept = self.dice.below(self.pending.len() as u64 + 1) as usize;
-        self.pending[..kept].iter().for_each(|naming| apply(&mut names, naming));
+        self.pending[..kept]
+            .iter()
+            .for_each(|naming| apply(&mut names, naming));
         let inode = *names.get("dirty-log")?;
         let World { files, dice, .. } = self;
         Some(files[inode].after_cut(dice))
@@ -179,7 +202,11 @@ impl World {
     }
 
     fn on(&self) -> io::Result<()> {
-        if self.left.is_some() { Err(off()) } else { Ok(()) }
+        if self.left.is_some() {
+            Err(off())
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -207,7 +234,11 @@ impl LogDirectory for SimDisk {
         let world = self.0.lock();
         let inode = *world.names.get(name).ok_or(MarksLost::Missing)?;
         let found = blocks(Some(world.files[inode].current.clone()))?;
-        if found.len() > most { Err(MarksLost::Size) } else { Ok(found) }
+        if found.len() > most {
+            Err(MarksLost::Size)
+        } else {
+            Ok(found)
+        }
     }
 
     fn create(&self, name: &str, blocks: &[Block]) -> io::Result<usize> {
@@ -219,7 +250,11 @@ impl LogDirectory for SimDisk {
         let current = bytes_of(blocks);
         let loose = (0..current.len() / SECTOR).collect();
         let inode = world.files.len();
-        world.files.push(Inode { durable: Vec::new(), current, loose });
+        world.files.push(Inode {
+            durable: Vec::new(),
+            current,
+            loose,
+        });
         world.pending.push(Naming::Create(name.to_owned(), inode));
         world.middle()?;
         Ok(inode)
@@ -240,16 +275,24 @@ impl LogDirectory for SimDisk {
         let world = self.0.lock();
         world.on()?;
         let mut names = world.names.clone();
-        world.pending.iter().for_each(|naming| apply(&mut names, naming));
+        world
+            .pending
+            .iter()
+            .for_each(|naming| apply(&mut names, naming));
         let inode = *names.get(name).ok_or(io::ErrorKind::NotFound)?;
         drop(world);
-        Ok(Box::new(OpenFile { disk: self.clone(), inode }))
+        Ok(Box::new(OpenFile {
+            disk: self.clone(),
+            inode,
+        }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut world = self.0.lock();
         world.on()?;
-        world.pending.push(Naming::Rename(from.to_owned(), to.to_owned()));
+        world
+            .pending
+            .push(Naming::Rename(from.to_owned(), to.to_owned()));
         world.middle()
     }
 
@@ -264,7 +307,9 @@ impl LogDirectory for SimDisk {
         world.middle()?;
         if world.lie != Some(Lie::Names) {
             let pending = std::mem::take(&mut world.pending);
-            pending.iter().for_each(|naming| apply(&mut world.names, naming));
+            pending
+                .iter()
+                .for_each(|naming| apply(&mut world.names, naming));
         }
         Ok(())
     }

@@ -17,7 +17,11 @@ fn log(dir: &tempfile::TempDir) -> path::PathBuf {
 }
 
 fn scribble(dir: &tempfile::TempDir, at: u64) {
-    let file = fs::File::options().read(true).write(true).open(log(dir)).unwrap();
+    let file = fs::File::options()
+        .read(true)
+        .write(true)
+        .open(log(dir))
+        .unwrap();
     let mut byte = [0];
     file.read_exact_at(&mut byte, at).unwrap();
     file.write_all_at(&[byte[0] ^ 0x10], at).unwrap();
@@ -63,7 +67,10 @@ fn closed_while_alone_keeps_the_marks() {
     touch(&activity_log, 5, 1);
     activity_log.close_clean(1, ObjectId(2000)).unwrap();
     let op = activity_log.begin();
-    assert!(op.mark_attrs(ObjectId(5)).is_err(), "a closed journal marks nothing");
+    assert!(
+        op.mark_attrs(ObjectId(5)).is_err(),
+        "a closed journal marks nothing"
+    );
     drop(op);
     let (_, found) = ActivityLog::open(&handle, SMALL).unwrap();
     assert!(found.clean && found.dirty.covers(attrs(5)));
@@ -82,7 +89,11 @@ fn marks_outlive_several_runs_and_a_smaller_table() {
     drop(activity_log);
     let (_, found) = ActivityLog::open(&handle, SMALL).unwrap();
     assert!((0..200).all(|n| found.dirty.covers(attrs(1 + n))));
-    assert!(!found.dirty.covers(MarkKey::object(Aspect::Content, ObjectId(5))));
+    assert!(
+        !found
+            .dirty
+            .covers(MarkKey::object(Aspect::Content, ObjectId(5)))
+    );
 }
 
 #[test]
@@ -90,7 +101,10 @@ fn one_superblock_is_enough_and_none_is_not() {
     let (dir, handle) = closed();
     let end = fs::metadata(log(&dir)).unwrap().len();
     scribble(&dir, 30);
-    assert_eq!(Recovered::from_loaded(ring::load(&ring::DiskDirectory(&handle))).full_compare_reason, None);
+    assert_eq!(
+        Recovered::from_loaded(ring::load(&ring::DiskDirectory(&handle))).full_compare_reason,
+        None
+    );
     scribble(&dir, end - BLOCK as u64 + 30);
     let (_, found) = ActivityLog::open(&handle, SMALL).unwrap();
     assert_eq!(found.full_compare_reason, Some(MarksLost::Superblocks));
@@ -104,7 +118,11 @@ fn damage_anywhere_in_the_ring_is_never_clean() {
     for at in (BLOCK as u64..end - BLOCK as u64).step_by(509) {
         scribble(&dir, at);
         let found = Recovered::from_loaded(ring::load(&ring::DiskDirectory(&handle)));
-        assert_eq!(found.full_compare_reason, Some(MarksLost::Records), "byte {at}");
+        assert_eq!(
+            found.full_compare_reason,
+            Some(MarksLost::Records),
+            "byte {at}"
+        );
         assert!(found.dirty.is_everything() && !found.clean);
         scribble(&dir, at);
     }
@@ -117,16 +135,31 @@ fn a_shortened_or_foreign_file_is_lost() {
     let file = fs::File::options().write(true).open(log(&dir)).unwrap();
     let end = file.metadata().unwrap().len();
     file.set_len(end - BLOCK as u64).unwrap();
-    assert!(Recovered::from_loaded(ring::load(&ring::DiskDirectory(&handle))).full_compare_reason.is_some());
+    assert!(
+        Recovered::from_loaded(ring::load(&ring::DiskDirectory(&handle)))
+            .full_compare_reason
+            .is_some()
+    );
     file.set_len(100).unwrap();
-    assert_eq!(Recovered::from_loaded(ring::load(&ring::DiskDirectory(&handle))).full_compare_reason, Some(MarksLost::Size));
+    assert_eq!(
+        Recovered::from_loaded(ring::load(&ring::DiskDirectory(&handle))).full_compare_reason,
+        Some(MarksLost::Size)
+    );
     // Records of another log with the same shape do not pass for its own.
     let (other, other_handle) = closed();
     let (mine, mine_handle) = closed();
     let record = fs::read(log(&other)).unwrap()[3 * BLOCK..4 * BLOCK].to_vec();
-    fs::File::options().write(true).open(log(&mine)).unwrap().write_all_at(&record, 3 * BLOCK as u64).unwrap();
+    fs::File::options()
+        .write(true)
+        .open(log(&mine))
+        .unwrap()
+        .write_all_at(&record, 3 * BLOCK as u64)
+        .unwrap();
     assert!(Recovered::from_loaded(ring::load(&ring::DiskDirectory(&other_handle))).clean);
-    assert_eq!(Recovered::from_loaded(ring::load(&ring::DiskDirectory(&mine_handle))).full_compare_reason, Some(MarksLost::Records));
+    assert_eq!(
+        Recovered::from_loaded(ring::load(&ring::DiskDirectory(&mine_handle))).full_compare_reason,
+        Some(MarksLost::Records)
+    );
 }
 
 #[test]
@@ -139,12 +172,18 @@ fn the_note_is_kept() {
     let (activity_log, found) = ActivityLog::open(&handle, SMALL).unwrap();
     assert_eq!(found.note, b"in sync, open");
     assert_eq!(activity_log.note(), b"in sync, open");
-    assert!(activity_log.set_note(&[0; limits::JOURNAL_NOTE + 1]).is_err());
+    assert!(
+        activity_log
+            .set_note(&[0; limits::JOURNAL_NOTE + 1])
+            .is_err()
+    );
 }
 
 #[test]
 fn works_without_direct_writes() {
-    let Ok(dir) = tempfile::tempdir_in("/dev/shm") else { return };
+    let Ok(dir) = tempfile::tempdir_in("/dev/shm") else {
+        return;
+    };
     let handle = fs::File::open(dir.path()).unwrap();
     let activity_log = ActivityLog::create(&handle, SMALL).unwrap();
     activity_log.in_sync(0);
@@ -152,7 +191,13 @@ fn works_without_direct_writes() {
     activity_log.stable(0).unwrap();
     touch(&activity_log, 5, 1);
     drop(activity_log);
-    assert!(ActivityLog::open(&handle, SMALL).unwrap().1.dirty.covers(attrs(5)));
+    assert!(
+        ActivityLog::open(&handle, SMALL)
+            .unwrap()
+            .1
+            .dirty
+            .covers(attrs(5))
+    );
 }
 
 /// `cargo test --release -p fsrepl activity_log -- --ignored --nocapture figures`
@@ -184,7 +229,11 @@ fn figures() {
                 scope.spawn(move || {
                     for i in 0..2_000_000u64 {
                         let op = activity_log.begin();
-                        let id = if young { 1 << 41 } else { 16 + (i + t * 100) % 1000 };
+                        let id = if young {
+                            1 << 41
+                        } else {
+                            16 + (i + t * 100) % 1000
+                        };
                         op.mark_extent(ObjectId(id), 0, 4096).unwrap();
                         op.finish(i);
                     }
@@ -193,16 +242,25 @@ fn figures() {
         });
         start.elapsed().as_secs_f64() * 1e9 / 2e6
     };
-    println!("hot mark with begin and finish: {:.0} ns, two threads {:.0} ns", hot(1, false), hot(2, false));
+    println!(
+        "hot mark with begin and finish: {:.0} ns, two threads {:.0} ns",
+        hot(1, false),
+        hot(2, false)
+    );
     println!("young object with begin and finish: {:.0} ns", hot(1, true));
     let start = Instant::now();
     std::thread::scope(|scope| {
         for t in 0..8u64 {
             let activity_log = &activity_log;
-            scope.spawn(move || (0..500).for_each(|i| touch(activity_log, 1_000_000 * (t + 1) + 300 * i, 1)));
+            scope.spawn(move || {
+                (0..500).for_each(|i| touch(activity_log, 1_000_000 * (t + 1) + 300 * i, 1))
+            });
         }
     });
-    println!("cold mark, eight threads: {:.1} us each", start.elapsed().as_secs_f64() * 1e6 / 4000.0);
+    println!(
+        "cold mark, eight threads: {:.1} us each",
+        start.elapsed().as_secs_f64() * 1e6 / 4000.0
+    );
     println!("{:?}", activity_log.counters());
     let start = Instant::now();
     drop(ActivityLog::open(&handle, Limits::default()).unwrap());

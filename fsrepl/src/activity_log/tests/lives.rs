@@ -34,7 +34,10 @@ impl Model {
         let complain = if let Some(why) = found.full_compare_reason {
             Some(format!("taken for damage: {why}"))
         } else if let Some(due) = self.due.iter().find(|due| !found.dirty.covers(due.key)) {
-            Some(format!("{:?} is not marked (floor {:?})", due.key, found.birth_floor))
+            Some(format!(
+                "{:?} is not marked (floor {:?})",
+                due.key, found.birth_floor
+            ))
         } else if !self.notes.contains(&found.note) {
             Some("the note is none of those that may be there".to_owned())
         } else {
@@ -47,7 +50,8 @@ impl Model {
 
     /// Both disks hold everything up to `stable`.
     fn settle(&mut self, stable: Seq) {
-        self.due.retain(|due| due.seq.is_none_or(|seq| seq > stable));
+        self.due
+            .retain(|due| due.seq.is_none_or(|seq| seq > stable));
     }
 }
 
@@ -67,13 +71,31 @@ struct Life {
 fn live(seed: u64, lie: Option<Lie>, share: u64) -> (Option<String>, u64) {
     let mut dice = Dice::new(seed);
     // Mostly so few slots that marks are coarsened all the time, now and then so many that writes get long.
-    let slots = if dice.one_in(8) { 100 + dice.below(300) } else { 16 + dice.below(64) };
-    let limits = Limits { slots: slots as usize };
-    let model = Arc::new(Mutex::new(Model { notes: vec![Vec::new()], ..Model::default() }));
+    let slots = if dice.one_in(8) {
+        100 + dice.below(300)
+    } else {
+        16 + dice.below(64)
+    };
+    let limits = Limits {
+        slots: slots as usize,
+    };
+    let model = Arc::new(Mutex::new(Model {
+        notes: vec![Vec::new()],
+        ..Model::default()
+    }));
     let ids = if dice.one_in(4) { 9000 } else { 200 };
     let born = 40 + dice.below(ids);
     let mut log = first_log(limits, born);
-    let mut life = Life { model: model.clone(), dice, seq: 0, stable: 0, in_sync: false, born, ops: 0, spotless: true };
+    let mut life = Life {
+        model: model.clone(),
+        dice,
+        seq: 0,
+        stable: 0,
+        in_sync: false,
+        born,
+        ops: 0,
+        spotless: true,
+    };
     for _ in 0..1 + life.dice.below(4) {
         log = life.run(log, limits, lie, share);
         let model = model.lock();
@@ -87,18 +109,31 @@ fn live(seed: u64, lie: Option<Lie>, share: u64) -> (Option<String>, u64) {
 
 /// A log in which nothing is marked, as a pair in sync has it.
 fn first_log(limits: Limits, floor: u64) -> Option<Vec<u8>> {
-    let (_, mut log) = ActivityLog::prepare(limits.slots(), &DirtySet::new([], ObjectId(floor)), Vec::new());
+    let (_, mut log) = ActivityLog::prepare(
+        limits.slots(),
+        &DirtySet::new([], ObjectId(floor)),
+        Vec::new(),
+    );
     Some(log.fill().iter().flat_map(|block| block.0).collect())
 }
 
 impl Life {
     /// One run, from opening to a power cut or a clean end; gives what is on the disk then.
-    fn run(&mut self, log: Option<Vec<u8>>, limits: Limits, lie: Option<Lie>, share: u64) -> Option<Vec<u8>> {
+    fn run(
+        &mut self,
+        log: Option<Vec<u8>>,
+        limits: Limits,
+        lie: Option<Lie>,
+        share: u64,
+    ) -> Option<Vec<u8>> {
         let found = blocks(log.clone()).and_then(|blocks| parse(&blocks));
         let found = Recovered::from_loaded(found);
         self.model.lock().judge("at the start", &found);
         if self.spotless && !(found.dirty.is_empty() && found.birth_floor.0 >= self.born) {
-            self.model.lock().broken.get_or_insert("a spotless end left marks".to_owned());
+            self.model
+                .lock()
+                .broken
+                .get_or_insert("a spotless end left marks".to_owned());
         }
         self.model.lock().notes = vec![found.note];
         let disk = SimDisk::new(log, self.dice.clone());
@@ -116,7 +151,11 @@ impl Life {
         }
         (self.seq, self.stable, self.in_sync) = (0, 0, false);
         // Numbers begin again: what an earlier run left is healed by a resync in this one.
-        self.model.lock().due.iter_mut().for_each(|due| due.seq = Some(0));
+        self.model
+            .lock()
+            .due
+            .iter_mut()
+            .for_each(|due| due.seq = Some(0));
         if let Ok((activity_log, _)) = ActivityLog::open_in(&disk, limits) {
             self.spotless = false;
             self.work(&activity_log, &disk);
@@ -144,7 +183,12 @@ impl Life {
         }
     }
 
-    fn step<'a>(&mut self, activity_log: &'a ActivityLog, disk: &SimDisk, flying: &mut Vec<(LoggedOp<'a>, u64)>) {
+    fn step<'a>(
+        &mut self,
+        activity_log: &'a ActivityLog,
+        disk: &SimDisk,
+        flying: &mut Vec<(LoggedOp<'a>, u64)>,
+    ) {
         match self.dice.below(41) {
             0..=19 => {
                 if let Some(op) = self.change(activity_log) {
@@ -157,7 +201,11 @@ impl Life {
                 self.land(op);
             }
             25..=28 => {
-                let lag = if self.dice.one_in(3) { self.dice.below(20) } else { 0 };
+                let lag = if self.dice.one_in(3) {
+                    self.dice.below(20)
+                } else {
+                    0
+                };
                 self.stable = self.stable.max(self.seq.saturating_sub(lag));
                 if self.in_sync {
                     self.model.lock().settle(self.stable);
@@ -172,12 +220,18 @@ impl Life {
             33 | 34 => {
                 self.in_sync = true;
                 let at = self.seq;
-                self.model.lock().due.iter_mut().for_each(|due| due.seq = due.seq.map(|seq| seq.max(at)));
+                self.model
+                    .lock()
+                    .due
+                    .iter_mut()
+                    .for_each(|due| due.seq = due.seq.map(|seq| seq.max(at)));
                 activity_log.in_sync(at);
             }
             35 | 36 => self.born += 1 + self.dice.below(30),
             37 => {
-                let note: Vec<u8> = (0..self.dice.below(300)).map(|_| self.dice.roll() as u8).collect();
+                let note: Vec<u8> = (0..self.dice.below(300))
+                    .map(|_| self.dice.roll() as u8)
+                    .collect();
                 self.model.lock().notes.push(note.clone());
                 if activity_log.set_note(&note).is_ok() {
                     self.model.lock().notes = vec![note];
@@ -204,9 +258,15 @@ impl Life {
             let (key, marked) = match self.dice.below(3) {
                 0 => {
                     let extent = self.dice.below(6);
-                    (MarkKey::extent(object, extent), op.mark_extent(object, extent * limits::JOURNAL_EXTENT + 5, 10))
+                    (
+                        MarkKey::extent(object, extent),
+                        op.mark_extent(object, extent * limits::JOURNAL_EXTENT + 5, 10),
+                    )
                 }
-                1 => (MarkKey::object(Aspect::Entries, object), op.mark_entries(object)),
+                1 => (
+                    MarkKey::object(Aspect::Entries, object),
+                    op.mark_entries(object),
+                ),
                 _ => (attrs(object.0), op.mark_attrs(object)),
             };
             marked.ok()?;
@@ -214,19 +274,35 @@ impl Life {
         }
         self.ops += 1;
         let number = self.ops;
-        self.model.lock().due.extend(keys.into_iter().map(|key| Due { key, op: number, seq: None }));
+        self.model
+            .lock()
+            .due
+            .extend(keys.into_iter().map(|key| Due {
+                key,
+                op: number,
+                seq: None,
+            }));
         Some((op, number))
     }
 
     fn land(&mut self, (op, number): (LoggedOp<'_>, u64)) {
         self.seq += 1;
         let seq = self.seq;
-        self.model.lock().due.iter_mut().filter(|due| due.op == number).for_each(|due| due.seq = Some(seq));
+        self.model
+            .lock()
+            .due
+            .iter_mut()
+            .filter(|due| due.op == number)
+            .for_each(|due| due.seq = Some(seq));
         op.finish(seq);
     }
 
     fn close(&mut self, activity_log: &ActivityLog, disk: &SimDisk) {
-        let stable = if self.dice.one_in(3) { self.stable } else { self.seq };
+        let stable = if self.dice.one_in(3) {
+            self.stable
+        } else {
+            self.seq
+        };
         if self.in_sync {
             self.model.lock().settle(stable);
         }
@@ -277,14 +353,20 @@ fn lives(first: u64, count: u64, lie: Option<Lie>, share: u64) -> (Option<(u64, 
 
 #[test]
 fn no_life_loses_a_mark() {
-    let soak = std::env::var("UNDERSTUDY_SOAK").ok().and_then(|n| n.parse().ok()).unwrap_or(1);
+    let soak = std::env::var("UNDERSTUDY_SOAK")
+        .ok()
+        .and_then(|n| n.parse().ok())
+        .unwrap_or(1);
     let first = seed();
     // A few looked at in every call, many looked at now and then.
     let (wrong, judged) = lives(first, LIVES / 40 * soak, None, 1);
     assert_eq!(wrong, None, "the life with that seed");
     let (wrong, more) = lives(first.wrapping_add(1 << 32), LIVES * soak, None, 60);
     assert_eq!(wrong, None, "the life with that seed");
-    assert!(judged + more > LIVES, "only {judged} + {more} power cuts were looked at");
+    assert!(
+        judged + more > LIVES,
+        "only {judged} + {more} power cuts were looked at"
+    );
 }
 
 /// Each flush is there for a reason: without it a mark is lost or the log is taken for damaged.
@@ -292,7 +374,10 @@ fn no_life_loses_a_mark() {
 fn without_any_one_flush_marks_are_lost() {
     for lie in [Lie::Write, Lie::File, Lie::Names] {
         let (wrong, judged) = lives(USUAL, 400, Some(lie), 2);
-        assert!(wrong.is_some(), "nobody noticed in {judged} power cuts that {lie:?} was not flushed");
+        assert!(
+            wrong.is_some(),
+            "nobody noticed in {judged} power cuts that {lie:?} was not flushed"
+        );
     }
 }
 
@@ -308,10 +393,15 @@ fn a_failed_write_and_the_next_attempt_are_told_apart() {
         assert!(activity_log.begin().mark_attrs(ObjectId(100)).is_err());
         disk.0.lock().cut_in = Some(0);
         let op = activity_log.begin();
-        assert!(op.mark_attrs(ObjectId(110)).is_err() && op.mark_extent(ObjectId(120), 0, 1).is_err());
+        assert!(
+            op.mark_attrs(ObjectId(110)).is_err() && op.mark_extent(ObjectId(120), 0, 1).is_err()
+        );
         let found = Recovered::from_loaded(blocks(disk.cut()).and_then(|blocks| parse(&blocks)));
         assert_eq!(found.full_compare_reason, None, "seed {seed}");
-        assert!((1..=60).all(|n| found.dirty.covers(attrs(n))), "seed {seed}");
+        assert!(
+            (1..=60).all(|n| found.dirty.covers(attrs(n))),
+            "seed {seed}"
+        );
     }
 }
 
@@ -329,13 +419,22 @@ fn on_a_full_disk_the_log_is_written_over_the_old_one() {
         let cut = seed % 2 == 0;
         disk.0.lock().cut_in = cut.then_some(seed / 2 % 3);
         match ActivityLog::open_in(&disk, limits) {
-            Ok((activity_log, _)) if !disk.is_off() => drop(activity_log.begin().mark_attrs(ObjectId(6))),
+            Ok((activity_log, _)) if !disk.is_off() => {
+                drop(activity_log.begin().mark_attrs(ObjectId(6)))
+            }
             _ => assert!(cut, "seed {seed}"),
         }
         let found = Recovered::from_loaded(blocks(disk.cut()).and_then(|blocks| parse(&blocks)));
-        assert!(found.dirty.covers(attrs(5)) && (cut || found.dirty.covers(attrs(6))), "seed {seed}");
+        assert!(
+            found.dirty.covers(attrs(5)) && (cut || found.dirty.covers(attrs(6))),
+            "seed {seed}"
+        );
         assert!(cut || found.full_compare_reason.is_none(), "seed {seed}");
-        *if found.full_compare_reason.is_none() { &mut whole } else { &mut lost } += 1;
+        *if found.full_compare_reason.is_none() {
+            &mut whole
+        } else {
+            &mut lost
+        } += 1;
     }
     assert!(whole > 100 && lost > 0, "{whole} whole, {lost} lost");
 }

@@ -35,7 +35,11 @@ fn threads_that_mark_together_share_flushes() {
     });
     let found = recorder.recover().dirty;
     assert!((1..=320).all(|n| found.covers(attrs(n))));
-    assert!(recorder.writes() <= 160, "{} writes for 320 marks", recorder.writes());
+    assert!(
+        recorder.writes() <= 160,
+        "{} writes for 320 marks",
+        recorder.writes()
+    );
 }
 
 #[test]
@@ -47,7 +51,10 @@ fn a_mark_is_cleared_only_behind_its_last_user() {
     touch(&activity_log, 2, 1);
     activity_log.cut(ObjectId(1 << 20));
     activity_log.stable(1).unwrap();
-    assert!(recorder.recover().dirty.covers(attrs(1)), "its operation has no number yet");
+    assert!(
+        recorder.recover().dirty.covers(attrs(1)),
+        "its operation has no number yet"
+    );
     slow.finish(2);
     for n in 0..20 {
         activity_log.checkpoint(2 + n, ObjectId(1 << 20)).unwrap();
@@ -95,7 +102,11 @@ fn everything_gives_way_to_fine_marks_once_in_sync() {
     activity_log.in_sync(1);
     activity_log.cut(ObjectId(1000));
     touch(&activity_log, 20, 2);
-    assert_eq!(recorder.writes(), 1, "from the cut on, old objects get marks of their own");
+    assert_eq!(
+        recorder.writes(),
+        1,
+        "from the cut on, old objects get marks of their own"
+    );
     activity_log.stable(2).unwrap();
     let found = recorder.recover();
     assert_eq!(found.birth_floor, ObjectId(1000));
@@ -124,7 +135,12 @@ fn a_full_table_gets_coarser_and_loses_nothing() {
     let (activity_log, recorder) = recorded(64, crate::limits::OBJECT_IDS);
     for n in 0..3000u64 {
         let op = activity_log.begin();
-        op.mark_extent(ObjectId(1 + n * 37 % 5000), n % 7 * limits::JOURNAL_EXTENT, 1).unwrap();
+        op.mark_extent(
+            ObjectId(1 + n * 37 % 5000),
+            n % 7 * limits::JOURNAL_EXTENT,
+            1,
+        )
+        .unwrap();
         op.mark_entries(ObjectId(1 + n * 7919)).unwrap();
         op.finish(n + 1);
     }
@@ -159,10 +175,16 @@ fn a_walk_through_files_marks_the_next_ones_as_well() {
     (1..=20_000).for_each(|n| write(&activity_log, n));
     let before = u64::from(limits::JOURNAL_STORM_AFTER) + 2 * u64::from(limits::JOURNAL_WALK_AFTER);
     let most = before + 20_000 / limits::JOURNAL_WALK_AHEAD;
-    assert!((recorder.writes() as u64) < most, "{} flushes", recorder.writes());
+    assert!(
+        (recorder.writes() as u64) < most,
+        "{} flushes",
+        recorder.writes()
+    );
     let found = recorder.recover().dirty;
     assert!((1..=20_000).all(|n| found.covers(MarkKey::extent(ObjectId(n), 0))));
-    let beyond = (20_001..40_000).filter(|n| found.covers(MarkKey::extent(ObjectId(*n), 0))).count() as u64;
+    let beyond = (20_001..40_000)
+        .filter(|n| found.covers(MarkKey::extent(ObjectId(*n), 0)))
+        .count() as u64;
     assert!(beyond <= limits::JOURNAL_WALK_AHEAD, "{beyond}");
 
     // Nor does it take one for each where all are written to in no order.
@@ -171,14 +193,23 @@ fn a_walk_through_files_marks_the_next_ones_as_well() {
     objects.iter().for_each(|n| write(&activity_log, *n));
     assert!(recorder.writes() < 7000, "{} flushes", recorder.writes());
     let found = recorder.recover().dirty;
-    assert!(objects.iter().all(|n| found.covers(MarkKey::extent(ObjectId(*n), 0))));
+    assert!(
+        objects
+            .iter()
+            .all(|n| found.covers(MarkKey::extent(ObjectId(*n), 0)))
+    );
 
     // In no order, nothing that was not written to.
     let (activity_log, recorder) = recorded(limits::JOURNAL_SLOTS, crate::limits::OBJECT_IDS);
     let objects: Vec<u64> = (0..20_000).map(|n| 1 + n * 7919 % 1_000_003).collect();
     objects.iter().for_each(|n| write(&activity_log, *n));
     let found = recorder.recover().dirty;
-    assert_eq!((1..1_000_004).filter(|n| found.covers(MarkKey::extent(ObjectId(*n), 0))).count(), objects.len());
+    assert_eq!(
+        (1..1_000_004)
+            .filter(|n| found.covers(MarkKey::extent(ObjectId(*n), 0)))
+            .count(),
+        objects.len()
+    );
 }
 
 #[test]
@@ -188,7 +219,10 @@ fn a_failing_device_refuses_marks_and_recovers() {
     recorder.0.lock().fails_from = Some(1);
     let op = activity_log.begin();
     assert!(op.mark_attrs(ObjectId(2)).is_err());
-    assert!(op.mark_attrs(ObjectId(2)).is_err(), "it did not become hot by failing");
+    assert!(
+        op.mark_attrs(ObjectId(2)).is_err(),
+        "it did not become hot by failing"
+    );
     recorder.0.lock().fails_from = None;
     op.mark_attrs(ObjectId(3)).unwrap();
     op.finish(2);
@@ -233,10 +267,14 @@ fn checkpoints_beside_writers() {
             });
         }
         while left.load(SeqCst) > 0 {
-            activity_log.checkpoint(seq.load(SeqCst), ObjectId(crate::limits::OBJECT_IDS)).unwrap();
+            activity_log
+                .checkpoint(seq.load(SeqCst), ObjectId(crate::limits::OBJECT_IDS))
+                .unwrap();
         }
     });
-    activity_log.close_clean(seq.load(SeqCst), ObjectId(crate::limits::OBJECT_IDS)).unwrap();
+    activity_log
+        .close_clean(seq.load(SeqCst), ObjectId(crate::limits::OBJECT_IDS))
+        .unwrap();
     let found = recorder.recover();
     assert!(found.clean && found.dirty.is_empty());
 }

@@ -73,7 +73,11 @@ impl Object {
     /// With this handle.
     pub fn new(inode: u64, handle: &Handle) -> Object {
         let (handle_type, bytes) = handle.parts();
-        Object { inode, handle_type, handle: Bytes::from(bytes.to_vec()) }
+        Object {
+            inode,
+            handle_type,
+            handle: Bytes::from(bytes.to_vec()),
+        }
     }
 
     pub fn handle(&self) -> Option<Handle> {
@@ -142,7 +146,10 @@ fn digest(parts: &[&[u8]]) -> [u8; DIGEST] {
 }
 
 fn damaged(what: &str) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, format!("the undo log is damaged: {what}"))
+    io::Error::new(
+        ErrorKind::InvalidData,
+        format!("the undo log is damaged: {what}"),
+    )
 }
 
 /// The log of one resync.
@@ -159,21 +166,42 @@ pub struct UndoLog {
 impl UndoLog {
     /// A new one in `home`, durable with its name once `home` is flushed.
     pub fn create(home: &OwnedFd, header: UndoHeader) -> io::Result<UndoLog> {
-        let flags = OFlags::CREATE | OFlags::RDWR | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let flags =
+            OFlags::CREATE | OFlags::RDWR | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let file = File::from(openat(home, FILE, flags, Mode::RUSR | Mode::WUSR)?);
-        let mut log = UndoLog { file, header, end: BLOCK as u64, pending: false, flushed: false };
+        let mut log = UndoLog {
+            file,
+            header,
+            end: BLOCK as u64,
+            pending: false,
+            flushed: false,
+        };
         log.write_header()?;
         Ok(log)
     }
 
     /// The one that is there; none where there is none. `see` is told every record with the place and length of its payload.
-    pub fn open(home: &OwnedFd, mut see: impl FnMut(UndoRecord, (u64, u64))) -> io::Result<Option<UndoLog>> {
-        let file = match openat(home, FILE, OFlags::RDWR | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
+    pub fn open(
+        home: &OwnedFd,
+        mut see: impl FnMut(UndoRecord, (u64, u64)),
+    ) -> io::Result<Option<UndoLog>> {
+        let file = match openat(
+            home,
+            FILE,
+            OFlags::RDWR | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+            Mode::empty(),
+        ) {
             Err(Errno::NOENT) => return Ok(None),
             other => File::from(other?),
         };
         let header = read_header(&file)?;
-        let mut log = UndoLog { file, header, end: BLOCK as u64, pending: false, flushed: false };
+        let mut log = UndoLog {
+            file,
+            header,
+            end: BLOCK as u64,
+            pending: false,
+            flushed: false,
+        };
         log.end = log.recover(&mut see)?;
         // What is torn is written over.
         log.file.set_len(log.end)?;
@@ -250,7 +278,12 @@ impl UndoLog {
     }
 
     fn payload_digest(&self, at: u64, payload: &[u8]) -> [u8; DIGEST] {
-        digest(&[self.header.id.as_bytes(), &at.to_le_bytes(), b"payload", payload])
+        digest(&[
+            self.header.id.as_bytes(),
+            &at.to_le_bytes(),
+            b"payload",
+            payload,
+        ])
     }
 
     /// What was added is on the disk when this returns.
@@ -289,10 +322,14 @@ impl UndoLog {
         let mut tail = vec![0; (length - from) as usize];
         self.file.read_exact_at(&mut tail, from)?;
         let is_one = |at: usize| {
-            let Some(head) = tail.get(at..at + HEAD) else { return false };
+            let Some(head) = tail.get(at..at + HEAD) else {
+                return false;
+            };
             let length = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
             let short = (1..FLUSHED).contains(&length) && head[4..12] == [0; 8];
-            let Some(body) = tail.get(at + HEAD..at + HEAD + length).filter(|_| short) else { return false };
+            let Some(body) = tail.get(at + HEAD..at + HEAD + length).filter(|_| short) else {
+                return false;
+            };
             head[12..12 + DIGEST] == self.head_digest(from + at as u64, &head[..12], body)
                 && matches!(op::decode(body), Ok(UndoRecord::Flushed(_)))
         };
@@ -337,9 +374,13 @@ impl UndoLog {
 
     fn is_whole(&self, at: u64, (from, length): (u64, u64)) -> io::Result<bool> {
         let mut wanted = [0; DIGEST];
-        self.file.read_exact_at(&mut wanted, at + 12 + DIGEST as u64)?;
+        self.file
+            .read_exact_at(&mut wanted, at + 12 + DIGEST as u64)?;
         let mut hasher = blake3::Hasher::new();
-        hasher.update(self.header.id.as_bytes()).update(&at.to_le_bytes()).update(b"payload");
+        hasher
+            .update(self.header.id.as_bytes())
+            .update(&at.to_le_bytes())
+            .update(b"payload");
         let mut buffer = vec![0; 1 << 20];
         let mut done = 0;
         while done < length {
@@ -360,7 +401,11 @@ impl UndoLog {
             }
             at = next;
         }
-        if at == self.end { Ok(()) } else { Err(damaged("a record cannot be read")) }
+        if at == self.end {
+            Ok(())
+        } else {
+            Err(damaged("a record cannot be read"))
+        }
     }
 
     /// Part of a payload.
@@ -371,7 +416,12 @@ impl UndoLog {
 
 /// The header of the log in `home`, without reading the rest.
 pub fn peek(home: &OwnedFd) -> io::Result<Option<UndoHeader>> {
-    match openat(home, FILE, OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
+    match openat(
+        home,
+        FILE,
+        OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+        Mode::empty(),
+    ) {
         Err(Errno::NOENT) => Ok(None),
         other => read_header(&File::from(other?)).map(Some),
     }
@@ -379,13 +429,16 @@ pub fn peek(home: &OwnedFd) -> io::Result<Option<UndoHeader>> {
 
 fn read_header(file: &File) -> io::Result<UndoHeader> {
     let mut block = vec![0; BLOCK];
-    file.read_exact_at(&mut block, 0).map_err(|_| damaged("it has no header"))?;
+    file.read_exact_at(&mut block, 0)
+        .map_err(|_| damaged("it has no header"))?;
     let at = MAGIC.len() + 4;
     if block[..MAGIC.len()] != *MAGIC {
         return Err(damaged("another version wrote it, or none"));
     }
     let length = u32::from_le_bytes([block[8], block[9], block[10], block[11]]) as usize;
-    let body = block.get(at + DIGEST..at + DIGEST + length).ok_or_else(|| damaged("its header is too long"))?;
+    let body = block
+        .get(at + DIGEST..at + DIGEST + length)
+        .ok_or_else(|| damaged("its header is too long"))?;
     if block[at..at + DIGEST] != digest(&[MAGIC, body]) {
         return Err(damaged("its header cannot be read"));
     }
@@ -423,16 +476,28 @@ mod tests {
     /// Some records, flushed in two parts, and the length after the first.
     fn written(home: &OwnedFd) -> (Vec<UndoRecord>, u64) {
         let mut log = UndoLog::create(home, header()).unwrap();
-        let records: Vec<_> = (0..6).map(|n| UndoRecord::Data { inode: n, offset: n * 4096 }).collect();
-        records[..3].iter().for_each(|record| assert!(log.add(record, &[7; 100], 1).is_ok()));
+        let records: Vec<_> = (0..6)
+            .map(|n| UndoRecord::Data {
+                inode: n,
+                offset: n * 4096,
+            })
+            .collect();
+        records[..3]
+            .iter()
+            .for_each(|record| assert!(log.add(record, &[7; 100], 1).is_ok()));
         log.flush().unwrap();
         let flushed = log.length();
-        records[3..].iter().for_each(|record| assert!(log.add(record, &[9; 100], 2).is_ok()));
+        records[3..]
+            .iter()
+            .for_each(|record| assert!(log.add(record, &[9; 100], 2).is_ok()));
         (records, flushed)
     }
 
     fn of_data(records: Vec<UndoRecord>) -> Vec<UndoRecord> {
-        records.into_iter().filter(|record| !matches!(record, UndoRecord::Flushed(_))).collect()
+        records
+            .into_iter()
+            .filter(|record| !matches!(record, UndoRecord::Flushed(_)))
+            .collect()
     }
 
     #[test]
@@ -448,7 +513,10 @@ mod tests {
                 bytes.resize(if zeros { whole.len() } else { cut }, 0);
                 std::fs::write(temp.path().join("log"), &bytes).unwrap();
                 let found = of_data(all(&home).unwrap());
-                assert!(found.len() >= 3 && records.starts_with(&found), "cut at {cut}: {found:?}");
+                assert!(
+                    found.len() >= 3 && records.starts_with(&found),
+                    "cut at {cut}: {found:?}"
+                );
                 assert!(std::fs::metadata(temp.path().join("log")).unwrap().len() <= cut as u64);
             }
         }
@@ -460,7 +528,10 @@ mod tests {
         let home = home(temp.path());
         let (_, flushed) = written(&home);
         let whole = std::fs::read(temp.path().join("log")).unwrap();
-        for at in (0..flushed as usize).step_by(5).filter(|at| *at < 28 || *at >= BLOCK) {
+        for at in (0..flushed as usize)
+            .step_by(5)
+            .filter(|at| *at < 28 || *at >= BLOCK)
+        {
             let mut bytes = whole.clone();
             bytes[at] ^= 1;
             std::fs::write(temp.path().join("log"), &bytes).unwrap();
@@ -476,7 +547,10 @@ mod tests {
         log.add(&UndoRecord::Clone { inode: 5 }, &[], 0).unwrap();
         log.set_stage(Stage::GivenUp("no room".into())).unwrap();
         log.shrink().unwrap();
-        assert_eq!(peek(&home).unwrap().unwrap().stage, Stage::GivenUp("no room".into()));
+        assert_eq!(
+            peek(&home).unwrap().unwrap().stage,
+            Stage::GivenUp("no room".into())
+        );
         assert_eq!(all(&home).unwrap(), []);
     }
 }

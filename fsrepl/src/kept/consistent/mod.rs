@@ -63,7 +63,11 @@ impl Original {
     /// flushed for each piece; so as much as was written one after the other is saved ahead. It counts against the budget,
     /// also where the change never gets there.
     fn worth_saving(&mut self, from: u64, to: u64) -> u64 {
-        let run = if from == self.walk.0 { self.walk.1 + (to - from) } else { 0 };
+        let run = if from == self.walk.0 {
+            self.walk.1 + (to - from)
+        } else {
+            0
+        };
         self.walk = (to, run);
         to.saturating_add(run.min(CONSISTENT_AHEAD)).min(self.size)
     }
@@ -185,13 +189,26 @@ pub fn shown(hidden: impl AsFd, keep: Option<&dyn Saver>) -> Option<Shown> {
         Stage::GivenUp(why) => (ShownState::GivenUp, Some(why)),
     };
     let bytes = keep.map(Saver::used);
-    Some(Shown { state, reason, generation: header.generation, since: header.since, budget_bytes: header.budget, bytes })
+    Some(Shown {
+        state,
+        reason,
+        generation: header.generation,
+        since: header.since,
+        budget_bytes: header.budget,
+        bytes,
+    })
 }
 
 /// The same of the replica in a directory that no engine runs on.
 pub fn shown_in(dir: &std::path::Path) -> Option<Shown> {
-    let flags = rustix::fs::OFlags::RDONLY | rustix::fs::OFlags::DIRECTORY | rustix::fs::OFlags::NOFOLLOW;
-    let hidden = rustix::fs::open(dir.join(crate::apply::HIDDEN), flags | rustix::fs::OFlags::CLOEXEC, Mode::empty()).ok()?;
+    let flags =
+        rustix::fs::OFlags::RDONLY | rustix::fs::OFlags::DIRECTORY | rustix::fs::OFlags::NOFOLLOW;
+    let hidden = rustix::fs::open(
+        dir.join(crate::apply::HIDDEN),
+        flags | rustix::fs::OFlags::CLOEXEC,
+        Mode::empty(),
+    )
+    .ok()?;
     shown(hidden, None)
 }
 
@@ -251,16 +268,29 @@ impl Known {
         match record {
             UndoRecord::Flushed(used) => self.used = *used,
             UndoRecord::Attributes(attributes) => {
-                self.objects.insert(crate::id::ObjectId(attributes.object.inode));
+                self.objects
+                    .insert(crate::id::ObjectId(attributes.object.inode));
                 if Kind::of(attributes.mode) == Kind::File {
                     self.files.entry(attributes.object.inode).or_default().size = attributes.size;
                 }
             }
             UndoRecord::Name { dir, name, .. } => drop(self.names.insert(key(dir.inode, name))),
-            UndoRecord::Data { inode, offset } => self.files.entry(*inode).or_default().saved.add(*offset, offset.saturating_add(payload)),
-            UndoRecord::Hole { inode, offset, length } => {
-                self.files.entry(*inode).or_default().saved.add(*offset, offset.saturating_add(*length))
-            }
+            UndoRecord::Data { inode, offset } => self
+                .files
+                .entry(*inode)
+                .or_default()
+                .saved
+                .add(*offset, offset.saturating_add(payload)),
+            UndoRecord::Hole {
+                inode,
+                offset,
+                length,
+            } => self
+                .files
+                .entry(*inode)
+                .or_default()
+                .saved
+                .add(*offset, offset.saturating_add(*length)),
             UndoRecord::Clone { inode } => self.files.entry(*inode).or_default().cloned = true,
         }
     }
@@ -269,10 +299,20 @@ impl Known {
 impl Keep {
     /// Goes on with what was prepared or kept by an earlier session; none if there is nothing to go on with. `ready` makes
     /// durable what the state starts from; `boot` is the boot of today.
-    pub fn open(hidden: &OwnedFd, boot: &str, ready: impl FnOnce() -> Sys<()>) -> io::Result<Option<Arc<Keep>>> {
-        let Some(home) = home(hidden)? else { return Ok(None) };
+    pub fn open(
+        hidden: &OwnedFd,
+        boot: &str,
+        ready: impl FnOnce() -> Sys<()>,
+    ) -> io::Result<Option<Arc<Keep>>> {
+        let Some(home) = home(hidden)? else {
+            return Ok(None);
+        };
         let mut known = Known::default();
-        let Some(mut log) = UndoLog::open(&home, |record, (_, payload)| known.learn(&record, payload))? else { return Ok(None) };
+        let Some(mut log) =
+            UndoLog::open(&home, |record, (_, payload)| known.learn(&record, payload))?
+        else {
+            return Ok(None);
+        };
         match log.header().stage {
             // What it starts from was in memory, perhaps, and that is lost.
             Stage::Prepared if log.header().boot != boot => return Ok(None),
@@ -285,7 +325,11 @@ impl Keep {
         }
         let (gone, clones) = (directory(&home, GONE)?, directory(&home, CLONES)?);
         let numbered = |name: &CString| name.to_str().ok()?.parse::<u64>().ok();
-        let number = copy::names(gone.as_fd())?.iter().filter_map(numbered).max().unwrap_or(0);
+        let number = copy::names(gone.as_fd())?
+            .iter()
+            .filter_map(numbered)
+            .max()
+            .unwrap_or(0);
         let length = log.length();
         let mut inner = Inner {
             names: known.names,
@@ -322,7 +366,11 @@ impl Keep {
         if !self.active.swap(false, SeqCst) {
             return Ok(());
         }
-        tracing::warn!(why, used = inner.used, "the last consistent state is not kept any more; the resync goes on");
+        tracing::warn!(
+            why,
+            used = inner.used,
+            "the last consistent state is not kept any more; the resync goes on"
+        );
         let noted = inner.log.set_stage(Stage::GivenUp(why.to_owned()));
         if let Err(error) = noted {
             tracing::warn!(%error, "and that could not be noted: the whole log goes");
@@ -338,7 +386,9 @@ impl Keep {
 
     /// What was set aside goes, beside the stream.
     fn free(&self) {
-        let Ok(home) = rustix::io::dup(&self.home) else { return };
+        let Ok(home) = rustix::io::dup(&self.home) else {
+            return;
+        };
         let work = move || {
             for name in [GONE, CLONES] {
                 if let Err(why) = remove_tree(&home, name, &AtomicBool::new(false)) {

@@ -76,8 +76,14 @@ impl SavedState {
                     self.names.push(Named { dir, name, was });
                 }
             }
-            UndoRecord::Data { inode, offset } => piece(inode, SavedPiece::Data { offset, at, length }),
-            UndoRecord::Hole { inode, offset, length } => piece(inode, SavedPiece::Hole { offset, length }),
+            UndoRecord::Data { inode, offset } => {
+                piece(inode, SavedPiece::Data { offset, at, length })
+            }
+            UndoRecord::Hole {
+                inode,
+                offset,
+                length,
+            } => piece(inode, SavedPiece::Hole { offset, length }),
             UndoRecord::Clone { inode } => piece(inode, SavedPiece::Clone),
         }
     }
@@ -100,17 +106,33 @@ pub fn put_back(root: BorrowedFd<'_>, hidden: &OwnedFd) -> io::Result<Restored> 
     let missing = || io::Error::new(io::ErrorKind::NotFound, "no consistent state is kept");
     let home = home(hidden)?.ok_or_else(missing)?;
     let mut wanted = SavedState::default();
-    let log = UndoLog::open(&home, |record, payload| wanted.see(record, payload))?.ok_or_else(missing)?;
+    let log =
+        UndoLog::open(&home, |record, payload| wanted.see(record, payload))?.ok_or_else(missing)?;
     match &log.header().stage {
         Stage::Keeping => {}
         Stage::Prepared => return Err(missing()),
-        Stage::GivenUp(why) => return Err(io::Error::new(io::ErrorKind::NotFound, format!("the consistent state was given up: {why}"))),
+        Stage::GivenUp(why) => {
+            return Err(io::Error::new(
+                io::ErrorKind::NotFound,
+                format!("the consistent state was given up: {why}"),
+            ));
+        }
     }
     log.check()?;
     wanted.one_place_each();
     let aside = directory(&home, ASIDE)?;
-    let number = names_in(&aside)?.iter().filter_map(|name| name.to_str().ok()?.strip_prefix('x')?.parse().ok()).max().unwrap_or(0);
-    let mut back = Back { root, home: &home, aside, number, done: Restored::default() };
+    let number = names_in(&aside)?
+        .iter()
+        .filter_map(|name| name.to_str().ok()?.strip_prefix('x')?.parse().ok())
+        .max()
+        .unwrap_or(0);
+    let mut back = Back {
+        root,
+        home: &home,
+        aside,
+        number,
+        done: Restored::default(),
+    };
     (back.done.generation, back.done.follows) = (log.header().generation, log.header().follows);
     back.unlock(&wanted.attributes)?;
     back.names(&wanted.names)?;
@@ -153,7 +175,10 @@ impl Back<'_> {
 
     /// What is immutable or append-only cannot be put back; its flags come last.
     fn unlock(&self, all: &[Attributes]) -> Sys<()> {
-        for attributes in all.iter().filter(|attributes| matches!(Kind::of(attributes.mode), Kind::File | Kind::Directory)) {
+        for attributes in all
+            .iter()
+            .filter(|attributes| matches!(Kind::of(attributes.mode), Kind::File | Kind::Directory))
+        {
             if let Some(fd) = self.plain(attributes)?
                 && let Some(present) = flags::of(fd.as_fd())
                 && present & flags::LOCKING != 0
@@ -167,12 +192,15 @@ impl Back<'_> {
     fn names(&mut self, names: &[Named]) -> io::Result<()> {
         let mut missing = Vec::new();
         for named in names {
-            let Some(dir) = self.open(&named.dir, libc::O_RDONLY | libc::O_DIRECTORY)? else { continue };
+            let Some(dir) = self.open(&named.dir, libc::O_RDONLY | libc::O_DIRECTORY)? else {
+                continue;
+            };
             match statat(&dir, &*named.name, AtFlags::SYMLINK_NOFOLLOW) {
                 Err(Errno::NOENT) => {}
                 Err(why) => return Err(why.into()),
                 Ok(stat) => {
-                    let there = Object::new(stat.st_ino, &sys::name_to_handle(dir.as_fd(), &named.name)?);
+                    let there =
+                        Object::new(stat.st_ino, &sys::name_to_handle(dir.as_fd(), &named.name)?);
                     if named.was.as_ref().is_some_and(|(was, _)| *was == there) {
                         continue;
                     }
@@ -192,18 +220,24 @@ impl Back<'_> {
                 continue;
             }
             let (above, name) = place_of(&it)?;
-            freely(&[it.as_fd(), above.as_fd()], || rustix::fs::renameat(&above, &*name, &self.aside, &*place))?;
+            freely(&[it.as_fd(), above.as_fd()], || {
+                rustix::fs::renameat(&above, &*name, &self.aside, &*place)
+            })?;
         }
         for (named, was, directory) in missing {
             let dir = self.needed(&named.dir, libc::O_RDONLY | libc::O_DIRECTORY)?;
             if directory {
                 let it = self.needed(was, libc::O_RDONLY | libc::O_DIRECTORY)?;
-                freely(&[it.as_fd(), dir.as_fd()], || rustix::fs::renameat(&self.aside, &*moving(was), &dir, &*named.name))?;
+                freely(&[it.as_fd(), dir.as_fd()], || {
+                    rustix::fs::renameat(&self.aside, &*moving(was), &dir, &*named.name)
+                })?;
             } else {
                 let it = self.needed(was, libc::O_PATH)?;
                 let plain = sys::reopen(it.as_fd(), libc::O_RDONLY | libc::O_NONBLOCK).ok();
                 let fds: Vec<_> = plain.iter().map(AsFd::as_fd).chain([dir.as_fd()]).collect();
-                freely(&fds, || rustix::fs::linkat(&it, c"", &dir, &*named.name, AtFlags::EMPTY_PATH))?;
+                freely(&fds, || {
+                    rustix::fs::linkat(&it, c"", &dir, &*named.name, AtFlags::EMPTY_PATH)
+                })?;
             }
             self.done.names += 1;
         }
@@ -211,7 +245,12 @@ impl Back<'_> {
     }
 
     fn needed(&self, object: &Object, flags: libc::c_int) -> io::Result<OwnedFd> {
-        let gone = || io::Error::other(format!("an object of the kept state is not there any more (inode {})", object.inode));
+        let gone = || {
+            io::Error::other(format!(
+                "an object of the kept state is not there any more (inode {})",
+                object.inode
+            ))
+        };
         self.open(object, flags)?.ok_or_else(gone)
     }
 
@@ -220,7 +259,9 @@ impl Back<'_> {
         let place = CString::new(format!("x{}", self.number)).expect("no NUL in it");
         let it = open_plain(dir.as_fd(), name)?;
         let fds: Vec<_> = it.iter().map(AsFd::as_fd).chain([dir.as_fd()]).collect();
-        freely(&fds, || rustix::fs::renameat(dir, name, &self.aside, &*place))?;
+        freely(&fds, || {
+            rustix::fs::renameat(dir, name, &self.aside, &*place)
+        })?;
         // Two names of one inode: renaming one onto the other does nothing.
         match freely(&fds, || rustix::fs::unlinkat(dir, name, AtFlags::empty())) {
             Err(Errno::NOENT) => Ok(()),
@@ -230,17 +271,37 @@ impl Back<'_> {
 
     fn content(&mut self, wanted: &SavedState, log: &UndoLog) -> io::Result<()> {
         let clones = directory(self.home, CLONES)?;
-        for attributes in wanted.attributes.iter().filter(|attributes| Kind::of(attributes.mode) == Kind::File) {
-            let pieces = wanted.content.get(&attributes.object.inode).map_or(&[][..], Vec::as_slice);
-            let present = self.plain(attributes)?.map(|fd| rustix::fs::fstat(&fd)).transpose()?;
+        for attributes in wanted
+            .attributes
+            .iter()
+            .filter(|attributes| Kind::of(attributes.mode) == Kind::File)
+        {
+            let pieces = wanted
+                .content
+                .get(&attributes.object.inode)
+                .map_or(&[][..], Vec::as_slice);
+            let present = self
+                .plain(attributes)?
+                .map(|fd| rustix::fs::fstat(&fd))
+                .transpose()?;
             let Some(present) = present else { continue };
             if pieces.is_empty() && present.st_size as u64 == attributes.size {
                 continue;
             }
-            let Some(file) = self.open(&attributes.object, libc::O_RDWR | libc::O_NONBLOCK)? else { continue };
-            if pieces.iter().any(|piece| matches!(piece, SavedPiece::Clone)) {
+            let Some(file) = self.open(&attributes.object, libc::O_RDWR | libc::O_NONBLOCK)? else {
+                continue;
+            };
+            if pieces
+                .iter()
+                .any(|piece| matches!(piece, SavedPiece::Clone))
+            {
                 let name = CString::new(attributes.object.inode.to_string()).expect("digits");
-                let clone = openat(&clones, &*name, OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
+                let clone = openat(
+                    &clones,
+                    &*name,
+                    OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+                    Mode::empty(),
+                )?;
                 rustix::fs::ftruncate(&file, attributes.size)?;
                 rustix::fs::ioctl_ficlone(&file, &clone)?;
             }
@@ -256,7 +317,12 @@ impl Back<'_> {
         match piece {
             SavedPiece::Clone => {}
             SavedPiece::Hole { offset, length } => {
-                sys::fallocate(file.as_fd(), libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE, *offset, *length)?;
+                sys::fallocate(
+                    file.as_fd(),
+                    libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
+                    *offset,
+                    *length,
+                )?;
             }
             SavedPiece::Data { offset, at, length } => {
                 let mut data = vec![0; *length as usize];
@@ -278,7 +344,9 @@ impl Back<'_> {
 
     fn attributes(&mut self, all: &[Attributes]) -> io::Result<()> {
         for attributes in all {
-            let Some(fd) = self.plain(attributes)? else { continue };
+            let Some(fd) = self.plain(attributes)? else {
+                continue;
+            };
             restore(fd.as_fd(), attributes)?;
             self.done.objects += 1;
         }
@@ -304,15 +372,28 @@ fn restore(fd: BorrowedFd<'_>, wanted: &Attributes) -> Sys<()> {
     let stat = || statat(fd, c"", AtFlags::EMPTY_PATH);
     own(fd, &stat()?, wanted.uid, wanted.gid, wanted.mode)?;
     let present = read_xattrs(fd)?;
-    for (name, _) in present.iter().filter(|(name, _)| !wanted.xattrs.iter().any(|(wanted, _)| wanted == name)) {
+    for (name, _) in present
+        .iter()
+        .filter(|(name, _)| !wanted.xattrs.iter().any(|(wanted, _)| wanted == name))
+    {
         sys::remove_xattr(fd, &text(name)?)?;
     }
-    for xattr in wanted.xattrs.iter().filter(|xattr| !present.contains(xattr)) {
+    for xattr in wanted
+        .xattrs
+        .iter()
+        .filter(|xattr| !present.contains(xattr))
+    {
         sys::set_xattr(fd, &text(&xattr.0)?, &xattr.1, 0)?;
     }
     // An ACL changes the mode and a set-id bit may have gone with the owner.
     own(fd, &stat()?, wanted.uid, wanted.gid, wanted.mode)?;
-    set_mtime(fd, Stamp { sec: wanted.mtime.0, nsec: wanted.mtime.1 })?;
+    set_mtime(
+        fd,
+        Stamp {
+            sec: wanted.mtime.0,
+            nsec: wanted.mtime.1,
+        },
+    )?;
     if let Some(wanted) = wanted.flags {
         flags::change(fd, wanted);
     }

@@ -45,7 +45,11 @@ impl Inner {
     fn charge(&mut self, bytes: u64) -> Saved {
         self.used = self.used.saturating_add(bytes);
         let budget = self.log.header().budget;
-        if self.used > budget { Err(Unsaved::Budget(budget)) } else { Ok(()) }
+        if self.used > budget {
+            Err(Unsaved::Budget(budget))
+        } else {
+            Ok(())
+        }
     }
 
     fn add(&mut self, record: &UndoRecord, payload: &[u8]) -> Saved {
@@ -126,7 +130,9 @@ impl Keep {
 
     fn save_name(&self, inner: &mut Inner, dir: BorrowedFd<'_>, name: &CStr) -> Saved {
         // Its time changes with its names.
-        let Some(inode) = self.save_attributes(inner, dir)? else { return Ok(()) };
+        let Some(inode) = self.save_attributes(inner, dir)? else {
+            return Ok(());
+        };
         let key = key(inode, name.to_bytes());
         if inner.names.contains(&key) {
             return Ok(());
@@ -138,7 +144,10 @@ impl Keep {
             other => {
                 let stat = other?;
                 let handle = sys::name_to_handle(dir, name)?;
-                Some((Object::new(stat.st_ino, &handle), Kind::of(stat.st_mode) == Kind::Directory))
+                Some((
+                    Object::new(stat.st_ino, &handle),
+                    Kind::of(stat.st_mode) == Kind::Directory,
+                ))
             }
         };
         inner.names.insert(key);
@@ -146,13 +155,31 @@ impl Keep {
             return Ok(());
         }
         let dir = Object::new(inode, &sys::name_to_handle(dir, c"")?);
-        inner.add(&UndoRecord::Name { dir, name: Bytes::from(name.to_bytes().to_vec()), was }, &[])
+        inner.add(
+            &UndoRecord::Name {
+                dir,
+                name: Bytes::from(name.to_bytes().to_vec()),
+                was,
+            },
+            &[],
+        )
     }
 
-    fn save_content(&self, inner: &mut Inner, file: BorrowedFd<'_>, inode: u64, (from, to): (u64, u64)) -> Saved {
+    fn save_content(
+        &self,
+        inner: &mut Inner,
+        file: BorrowedFd<'_>,
+        inode: u64,
+        (from, to): (u64, u64),
+    ) -> Saved {
         let original = inner.files.entry(inode).or_default();
         let block = CONSISTENT_BLOCK;
-        let (from, to) = (from - from % block, to.checked_next_multiple_of(block).unwrap_or(u64::MAX).min(original.size));
+        let (from, to) = (
+            from - from % block,
+            to.checked_next_multiple_of(block)
+                .unwrap_or(u64::MAX)
+                .min(original.size),
+        );
         if from >= to {
             return Ok(());
         }
@@ -181,7 +208,8 @@ impl Keep {
     /// False: the file system cannot share blocks.
     fn clone_file(&self, inner: &mut Inner, file: BorrowedFd<'_>, inode: u64) -> Saved<bool> {
         let name = CString::new(inode.to_string()).map_err(|_| Errno::INVAL)?;
-        let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let flags =
+            OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let clone = openat(&self.clones, &*name, flags, Mode::RUSR | Mode::WUSR)?;
         match rustix::fs::ioctl_ficlone(&clone, file) {
             Ok(()) => {}
@@ -215,7 +243,11 @@ impl Saver for Keep {
     fn last_name(&self, dir: BorrowedFd<'_>, name: &CStr, stat: &Stat) -> Sys<()> {
         self.guarded(|inner| {
             self.save_name(inner, dir, name)?;
-            if stat.st_nlink > 1 || Kind::of(stat.st_mode) == Kind::Directory || inner.is_born(stat.st_ino) || self.left_out() {
+            if stat.st_nlink > 1
+                || Kind::of(stat.st_mode) == Kind::Directory
+                || inner.is_born(stat.st_ino)
+                || self.left_out()
+            {
                 return Ok(());
             }
             inner.charge(stat.st_blocks as u64 * 512)?;
@@ -233,7 +265,9 @@ impl Saver for Keep {
         self.guarded(|inner| {
             self.save_name(inner, dir, name)?;
             // What is not there, or no directory, is for the caller to find out.
-            let Ok(stat) = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) else { return Ok(()) };
+            let Ok(stat) = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) else {
+                return Ok(());
+            };
             if Kind::of(stat.st_mode) != Kind::Directory || inner.is_born(stat.st_ino) {
                 return Ok(());
             }
@@ -278,9 +312,12 @@ impl Saver for Keep {
             let fds: Vec<_> = it.iter().map(AsFd::as_fd).collect();
             match rustix::fs::renameat(dir, name, &self.gone, &*place) {
                 Err(Errno::PERM) => {
-                    fds.iter().try_for_each(|fd| self.save_attributes(inner, *fd).map(drop))?;
+                    fds.iter()
+                        .try_for_each(|fd| self.save_attributes(inner, *fd).map(drop))?;
                     inner.log.flush()?;
-                    freely(&fds, || rustix::fs::renameat(dir, name, &self.gone, &*place))?;
+                    freely(&fds, || {
+                        rustix::fs::renameat(dir, name, &self.gone, &*place)
+                    })?;
                 }
                 other => other?,
             }
@@ -291,7 +328,10 @@ impl Saver for Keep {
     }
 
     fn weigh(&self, taken: &[CString], stop: &AtomicBool) -> Sys<()> {
-        for name in taken.iter().take_while(|_| self.is_active() && !stop.load(SeqCst)) {
+        for name in taken
+            .iter()
+            .take_while(|_| self.is_active() && !stop.load(SeqCst))
+        {
             match weight(&self.gone, name) {
                 // It was given up meanwhile.
                 Err(Errno::NOENT) => {}
@@ -306,7 +346,9 @@ impl Saver for Keep {
 
     fn content(&self, file: BorrowedFd<'_>, from: u64, to: u64) -> Sys<()> {
         self.guarded(|inner| {
-            let Some(inode) = self.save_attributes(inner, file)? else { return Ok(()) };
+            let Some(inode) = self.save_attributes(inner, file)? else {
+                return Ok(());
+            };
             self.save_content(inner, file, inode, (from, to))
         })
     }
@@ -341,7 +383,13 @@ fn flags_of(object: BorrowedFd<'_>, stat: &Stat) -> Option<u32> {
     flags::of(object).or_else(|| flags::of(sys::reopen(object, open).ok()?.as_fd()))
 }
 
-fn save_range(inner: &mut Inner, file: BorrowedFd<'_>, inode: u64, (from, to): (u64, u64), since: &mut u64) -> Saved {
+fn save_range(
+    inner: &mut Inner,
+    file: BorrowedFd<'_>,
+    inode: u64,
+    (from, to): (u64, u64),
+    since: &mut u64,
+) -> Saved {
     let mut buffer = vec![0; CONSISTENT_PIECE];
     let mut at = from;
     while at < to {
@@ -352,11 +400,21 @@ fn save_range(inner: &mut Inner, file: BorrowedFd<'_>, inode: u64, (from, to): (
             Err(why) => return Err(why.into()),
         };
         if data > at {
-            inner.add(&UndoRecord::Hole { inode, offset: at, length: data - at }, &[])?;
+            inner.add(
+                &UndoRecord::Hole {
+                    inode,
+                    offset: at,
+                    length: data - at,
+                },
+                &[],
+            )?;
             at = data;
             continue;
         }
-        let end = sys::seek(file, at as i64, libc::SEEK_HOLE).map_or(to, |hole| hole as u64).min(to).min(at + buffer.len() as u64);
+        let end = sys::seek(file, at as i64, libc::SEEK_HOLE)
+            .map_or(to, |hole| hole as u64)
+            .min(to)
+            .min(at + buffer.len() as u64);
         let piece = &mut buffer[..(end - at) as usize];
         let mut done = 0;
         while done < piece.len() {
@@ -385,7 +443,11 @@ const CONSISTENT_PIECE: usize = 1 << 20;
 fn weight(dir: &OwnedFd, name: &CStr) -> Sys<u64> {
     let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
     if Kind::of(stat.st_mode) != Kind::Directory {
-        return Ok(if stat.st_nlink <= 1 { stat.st_blocks as u64 * 512 } else { 0 });
+        return Ok(if stat.st_nlink <= 1 {
+            stat.st_blocks as u64 * 512
+        } else {
+            0
+        });
     }
     let mut bytes = stat.st_blocks as u64 * 512;
     let mut left = vec![(Rc::new(rustix::io::dup(dir)?), name.to_owned())];
@@ -417,7 +479,10 @@ impl Ranges {
         let mut missing = Vec::new();
         let mut at = from;
         let before = self.0.range(..=from).next_back();
-        for (&begin, &end) in before.into_iter().chain(self.0.range(from + 1..to.max(from + 1))) {
+        for (&begin, &end) in before
+            .into_iter()
+            .chain(self.0.range(from + 1..to.max(from + 1)))
+        {
             if begin > at {
                 missing.push((at, begin.min(to)));
             }
@@ -432,7 +497,12 @@ impl Ranges {
     /// Adds a range.
     pub fn add(&mut self, from: u64, to: u64) {
         let (mut from, mut to) = (from, to);
-        while let Some((&begin, &end)) = self.0.range(..=to).next_back().filter(|(_, end)| **end >= from) {
+        while let Some((&begin, &end)) = self
+            .0
+            .range(..=to)
+            .next_back()
+            .filter(|(_, end)| **end >= from)
+        {
             self.0.remove(&begin);
             (from, to) = (from.min(begin), to.max(end));
         }
@@ -463,7 +533,9 @@ mod tests {
                     ranges.add(from, to);
                     bytes[from as usize..to as usize].fill(true);
                 }
-                let runs = (0..64).filter(|at| bytes[*at] && (*at == 0 || !bytes[at - 1])).count();
+                let runs = (0..64)
+                    .filter(|at| bytes[*at] && (*at == 0 || !bytes[at - 1]))
+                    .count();
                 assert_eq!(ranges.0.len(), runs);
             }
         }

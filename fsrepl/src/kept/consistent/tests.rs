@@ -37,7 +37,9 @@ fn keep(pair: &Pair, budget: u64) -> Arc<Keep> {
     let hidden = open(&pair.root_there.join(HIDDEN));
     pair.there.objects.write_old_times(0);
     prepare(&hidden, header(budget)).unwrap();
-    let keep = Keep::open(&hidden, BOOT, || Ok(())).unwrap().expect("just prepared");
+    let keep = Keep::open(&hidden, BOOT, || Ok(()))
+        .unwrap()
+        .expect("just prepared");
     pair.there.objects.set_keep(Some(keep.clone()));
     keep
 }
@@ -45,7 +47,12 @@ fn keep(pair: &Pair, budget: u64) -> Arc<Keep> {
 /// A copy that shares no code with the engine.
 fn copy_of(root: &Path) -> tempfile::TempDir {
     let temp = tempfile::tempdir().unwrap();
-    let copied = Command::new("cp").args(["-a", "--sparse=always"]).arg(root.join(".")).arg(temp.path()).status().unwrap();
+    let copied = Command::new("cp")
+        .args(["-a", "--sparse=always"])
+        .arg(root.join("."))
+        .arg(temp.path())
+        .status()
+        .unwrap();
     assert!(copied.success());
     // Which cp leaves out.
     same_flags(root, temp.path());
@@ -53,7 +60,11 @@ fn copy_of(root: &Path) -> tempfile::TempDir {
 }
 
 fn seeds(usual: u64) -> Vec<u64> {
-    let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
+    let number = |name: &str| {
+        std::env::var(name)
+            .ok()
+            .map(|text| text.parse::<u64>().expect("a number"))
+    };
     match number("UNDERSTUDY_SEED") {
         Some(seed) => vec![seed],
         None => (0..number("UNDERSTUDY_SEEDS").unwrap_or(usual)).collect(),
@@ -73,7 +84,10 @@ fn history(seed: u64, leave_out: u64) -> Outcome {
     let mut rng = Rng(seed);
     let mut pair = Pair::new(1024);
     let here = Actor::new(&pair.root_here, rng.number());
-    let there = Actor { done: here.done.clone(), ..Actor::new(&pair.root_there, rng.number()) };
+    let there = Actor {
+        done: here.done.clone(),
+        ..Actor::new(&pair.root_there, rng.number())
+    };
     (0..20 + rng.below(60)).for_each(|_| here.act(&pair.here));
     pair.session(Plan::everything(), &|| (), None).unwrap();
     pair.part();
@@ -109,7 +123,9 @@ fn history(seed: u64, leave_out: u64) -> Outcome {
         plan = pair.plan();
         if rng.one_in(2) && leave_out == 0 {
             // Killed: only what is on the disk is known.
-            let again = Keep::open(&open(&pair.root_there.join(HIDDEN)), BOOT, || Ok(())).unwrap().expect("it was kept");
+            let again = Keep::open(&open(&pair.root_there.join(HIDDEN)), BOOT, || Ok(()))
+                .unwrap()
+                .expect("it was kept");
             pair.there.objects.set_keep(Some(again.clone()));
             keeping = again;
         }
@@ -121,7 +137,10 @@ fn history(seed: u64, leave_out: u64) -> Outcome {
     for _ in 0..1 + rng.below(2) {
         let root = open(&pair.root_there);
         if let Err(why) = put_back(root.as_fd(), &open(&pair.root_there.join(HIDDEN))) {
-            return Outcome { differences: vec![format!("cannot be put back: {why}")], saves };
+            return Outcome {
+                differences: vec![format!("cannot be put back: {why}")],
+                saves,
+            };
         }
     }
     let differences = differences(before.path(), &pair.root_there);
@@ -136,7 +155,11 @@ fn history(seed: u64, leave_out: u64) -> Outcome {
 fn what_was_there_is_there_again() {
     for seed in seeds(120) {
         let found = history(seed, 0).differences;
-        assert!(found.is_empty(), "repeat with UNDERSTUDY_SEED={seed}:\n{}", found.join("\n"));
+        assert!(
+            found.is_empty(),
+            "repeat with UNDERSTUDY_SEED={seed}:\n{}",
+            found.join("\n")
+        );
     }
 }
 
@@ -147,9 +170,19 @@ fn a_file_written_anew_is_saved_ahead() {
     const MIB: u64 = 1 << 20;
     let mut pair = Pair::new(1024);
     create(&pair.here, "large").unwrap();
-    let fill = |pair: &Pair, byte| (0..24).for_each(|at| write(&pair.here, "large", at * MIB, &vec![byte; MIB as usize]).unwrap());
+    let fill = |pair: &Pair, byte| {
+        (0..24)
+            .for_each(|at| write(&pair.here, "large", at * MIB, &vec![byte; MIB as usize]).unwrap())
+    };
     fill(&pair, 1);
-    fallocate(&pair.here, "large", libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE, 9 * MIB, 2 * MIB).unwrap();
+    fallocate(
+        &pair.here,
+        "large",
+        libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
+        9 * MIB,
+        2 * MIB,
+    )
+    .unwrap();
     pair.session(Plan::everything(), &|| (), None).unwrap();
     pair.part();
     fill(&pair, 2);
@@ -157,10 +190,17 @@ fn a_file_written_anew_is_saved_ahead() {
     let before = copy_of(&pair.root_there);
     let plan = pair.plan();
     pair.session(plan, &|| (), Some(12)).unwrap_err();
-    assert!(!differences(before.path(), &pair.root_there).is_empty(), "nothing had changed yet");
+    assert!(
+        !differences(before.path(), &pair.root_there).is_empty(),
+        "nothing had changed yet"
+    );
     pair.there.objects.set_keep(None);
     drop(kept);
-    put_back(open(&pair.root_there).as_fd(), &open(&pair.root_there.join(HIDDEN))).unwrap();
+    put_back(
+        open(&pair.root_there).as_fd(),
+        &open(&pair.root_there.join(HIDDEN)),
+    )
+    .unwrap();
     let found = differences(before.path(), &pair.root_there);
     assert!(found.is_empty(), "{found:?}");
 }
@@ -207,7 +247,10 @@ fn a_save_that_is_left_out_is_found() {
             }
         }
     }
-    assert!(found * 4 > tried, "{found} of {tried} saves that were left out are found");
+    assert!(
+        found * 4 > tried,
+        "{found} of {tried} saves that were left out are found"
+    );
 }
 
 /// At the bound the state is given up, for good, and what it took is free; the resync goes on and ends.
@@ -226,11 +269,19 @@ fn without_room_it_is_given_up_and_the_resync_ends() {
     pair.must_be_equal("after a resync without room");
     assert!(!kept.is_active());
     let hidden = open(&pair.root_there.join(HIDDEN));
-    assert!(matches!(look(&hidden).unwrap().unwrap().stage, Stage::GivenUp(_)));
+    assert!(matches!(
+        look(&hidden).unwrap().unwrap().stage,
+        Stage::GivenUp(_)
+    ));
     assert!(Keep::open(&hidden, BOOT, || Ok(())).unwrap().is_none());
     let root = open(&pair.root_there);
     assert!(put_back(root.as_fd(), &hidden).is_err());
-    assert!(std::fs::metadata(pair.root_there.join(HIDDEN).join("consistent/log")).unwrap().len() <= 4096);
+    assert!(
+        std::fs::metadata(pair.root_there.join(HIDDEN).join("consistent/log"))
+            .unwrap()
+            .len()
+            <= 4096
+    );
     discard(&hidden).unwrap();
     tidy(&hidden).unwrap();
     assert!(look(&hidden).unwrap().is_none());

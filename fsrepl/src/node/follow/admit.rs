@@ -22,23 +22,53 @@ use uuid::Uuid;
 
 impl Follower {
     /// Decides about a connection, before anything is promised.
-    pub(super) fn respond(&self, from: SocketAddr, channel: Channel, hello: &[u8]) -> Result<Vec<u8>, Refusal> {
-        let hello: Hello = op::decode(hello).map_err(|why| refuse("protocol", format!("its greeting makes no sense: {why}"), ""))?;
+    pub(super) fn respond(
+        &self,
+        from: SocketAddr,
+        channel: Channel,
+        hello: &[u8],
+    ) -> Result<Vec<u8>, Refusal> {
+        let hello: Hello = op::decode(hello).map_err(|why| {
+            refuse(
+                "protocol",
+                format!("its greeting makes no sense: {why}"),
+                "",
+            )
+        })?;
         match (channel, hello) {
-            (Channel::Ordered, Hello::Ordered { session, sender, incarnation, floor, lost_power, exclude, timeout_ms }) => {
+            (
+                Channel::Ordered,
+                Hello::Ordered {
+                    session,
+                    sender,
+                    incarnation,
+                    floor,
+                    lost_power,
+                    exclude,
+                    timeout_ms,
+                },
+            ) => {
                 // Else the disk may hold the number of a session that was refused, beside the one that runs.
                 let _alone = self.admitting.lock();
                 self.make_room(&sender)?;
                 // Alone, and yet part of the sender's past: an operator overruled what only this node has.
-                let overruled = self.identity.lock().as_ref().is_some_and(|own| own.alone && own.set == sender.set && !own.base.is_nil());
+                let overruled =
+                    self.identity.lock().as_ref().is_some_and(|own| {
+                        own.alone && own.set == sender.set && !own.base.is_nil()
+                    });
                 let (welcome, loses) = self.admit(&sender, lost_power)?;
                 let loses = loses || overruled;
                 let compare = welcome.compare;
                 // The longer of both: neither side may be more impatient than it was told to be.
-                let timeout = Duration::from_millis(timeout_ms.clamp(100, 3_600_000)).max(self.options.peer_timeout);
+                let timeout = Duration::from_millis(timeout_ms.clamp(100, 3_600_000))
+                    .max(self.options.peer_timeout);
                 let mut current = self.current.lock();
                 if self.putting_back.load(SeqCst) {
-                    return Err(refuse("busy", "its last consistent state is being put back", "try again"));
+                    return Err(refuse(
+                        "busy",
+                        "its last consistent state is being put back",
+                        "try again",
+                    ));
                 }
                 self.options.write_order.begin_session();
                 *current = Some(Current {
@@ -58,7 +88,11 @@ impl Follower {
                 Ok(op::encode(&welcome))
             }
             (Channel::Bulk, Hello::Bulk { session }) => {
-                let known = self.current.lock().as_ref().is_some_and(|current| current.session == session);
+                let known = self
+                    .current
+                    .lock()
+                    .as_ref()
+                    .is_some_and(|current| current.session == session);
                 if !known {
                     return Err(refuse("session", "the session is over", "connect again"));
                 }
@@ -71,28 +105,50 @@ impl Follower {
                     node: Uuid::nil(),
                 }))
             }
-            _ => Err(refuse("protocol", "a greeting for another kind of connection", "run the same version on both nodes")),
+            _ => Err(refuse(
+                "protocol",
+                "a greeting for another kind of connection",
+                "run the same version on both nodes",
+            )),
         }
     }
 
     /// One sender at a time; the same one coming back means that its old connection is dead.
     fn make_room(&self, sender: &Identity) -> Result<(), Refusal> {
         if self.sealed.load(SeqCst) {
-            return Err(refuse("sealed", "this node has given up that history", "follow this node, or wait for it to follow"));
+            return Err(refuse(
+                "sealed",
+                "this node has given up that history",
+                "follow this node, or wait for it to follow",
+            ));
         }
         if self.putting_back.load(SeqCst) {
-            return Err(refuse("busy", "its last consistent state is being put back", "try again"));
+            return Err(refuse(
+                "busy",
+                "its last consistent state is being put back",
+                "try again",
+            ));
         }
         if self.ending.load(SeqCst) {
-            return Err(refuse("stopping", "this node is being stopped", "start `understudy receive` again"));
+            return Err(refuse(
+                "stopping",
+                "this node is being stopped",
+                "start `understudy receive` again",
+            ));
         }
         let until = Instant::now() + Duration::from_secs(3);
         loop {
             let current = self.current.lock();
-            let Some(present) = current.as_ref() else { return Ok(()) };
+            let Some(present) = current.as_ref() else {
+                return Ok(());
+            };
             if present.sender.node != sender.node || Instant::now() > until {
                 let reason = format!("it already receives from {}", present.from);
-                return Err(refuse("busy", reason, "a replica has one primary: stop the other one first"));
+                return Err(refuse(
+                    "busy",
+                    reason,
+                    "a replica has one primary: stop the other one first",
+                ));
             }
             if let Some(session) = &present.live {
                 session.hang_up();
@@ -113,25 +169,81 @@ impl Follower {
             rebooted: identity.as_ref().is_some_and(|own| own.boot_id != boot),
             identity: identity.clone(),
         };
-        let decided = decide(&Sender { identity: sender, lost_power }, &local, self.options.discard_local);
+        let decided = decide(
+            &Sender {
+                identity: sender,
+                lost_power,
+            },
+            &local,
+            self.options.discard_local,
+        );
         let (mut welcome, gives_up) = match decided {
-            Admission::Accept { reason, reason_code, compare, gives_up } => {
-                let session = local.identity.as_ref().map_or(0, |own| own.session).max(sender.session) + 1;
-                (Welcome { reason, code: reason_code.into(), compare, session, next: self.next_id(), node: Uuid::nil() }, gives_up)
+            Admission::Accept {
+                reason,
+                reason_code,
+                compare,
+                gives_up,
+            } => {
+                let session = local
+                    .identity
+                    .as_ref()
+                    .map_or(0, |own| own.session)
+                    .max(sender.session)
+                    + 1;
+                (
+                    Welcome {
+                        reason,
+                        code: reason_code.into(),
+                        compare,
+                        session,
+                        next: self.next_id(),
+                        node: Uuid::nil(),
+                    },
+                    gives_up,
+                )
             }
-            Admission::Refuse { reason, reason_code, cure } => return Err(Refusal { reason, code: reason_code.into(), cure }),
+            Admission::Refuse {
+                reason,
+                reason_code,
+                cure,
+            } => {
+                return Err(Refusal {
+                    reason,
+                    code: reason_code.into(),
+                    cure,
+                });
+            }
         };
-        let record = |why: String| refuse("disk", format!("it cannot record who it follows: {why}"), "see its log");
+        let record = |why: String| {
+            refuse(
+                "disk",
+                format!("it cannot record who it follows: {why}"),
+                "see its log",
+            )
+        };
         if gives_up == GivesUp::Everything {
-            let generation = local.identity.as_ref().map_or(Uuid::nil(), |own| own.current);
+            let generation = local
+                .identity
+                .as_ref()
+                .map_or(Uuid::nil(), |own| own.current);
             let reason = "it lay here before the first copy from the other node";
             // Before this replica says that it follows: from then on what is here counts as the peer's.
-            kept::announce(&self.hidden, generation, reason).map_err(|why| record(why.to_string()))?;
+            kept::announce(&self.hidden, generation, reason)
+                .map_err(|why| record(why.to_string()))?;
         }
         let own = local.identity.as_ref().filter(|own| own.set == sender.set);
         let about = (sender.current, local.lost_power);
-        rollback::before_session(&self.hidden, &self.root, own, about, self.options.keep_budget).map_err(|why| record(why.to_string()))?;
-        let mut next = own.cloned().unwrap_or_else(|| Identity::join(sender, &self.options.name));
+        rollback::before_session(
+            &self.hidden,
+            &self.root,
+            own,
+            about,
+            self.options.keep_budget,
+        )
+        .map_err(|why| record(why.to_string()))?;
+        let mut next = own
+            .cloned()
+            .unwrap_or_else(|| Identity::join(sender, &self.options.name));
         next.follow(boot);
         if welcome.compare != Compare::Changed {
             next.counts_no_more();
@@ -139,16 +251,28 @@ impl Follower {
         next.session = welcome.session;
         next.peer = sender.node;
         welcome.node = next.node;
-        next.store(&self.root).map_err(|failure| record(failure.to_string()))?;
+        next.store(&self.root)
+            .map_err(|failure| record(failure.to_string()))?;
         *identity = Some(next);
-        self.registry.remember(&self.options.name, &self.dir, sender.set).map_err(|failure| record(failure.to_string()))?;
+        self.registry
+            .remember(&self.options.name, &self.dir, sender.set)
+            .map_err(|failure| record(failure.to_string()))?;
         tracing::debug!(reason = welcome.reason, code = welcome.code, compare = ?welcome.compare, "following a primary");
         Ok((welcome, gives_up == GivesUp::Changes))
     }
 
     fn has_data(&self) -> bool {
-        let Ok(objects) = self.root.try_clone().map_err(|_| ()).and_then(|root| Objects::new(root).map_err(|_| ())) else { return true };
-        let Ok(live) = objects.live(crate::id::ObjectId::ROOT) else { return true };
+        let Ok(objects) = self
+            .root
+            .try_clone()
+            .map_err(|_| ())
+            .and_then(|root| Objects::new(root).map_err(|_| ()))
+        else {
+            return true;
+        };
+        let Ok(live) = objects.live(crate::id::ObjectId::ROOT) else {
+            return true;
+        };
         let names = read_directory(&live).unwrap_or_default();
         use std::os::unix::ffi::OsStrExt;
         has_data(names.iter().map(|entry| entry.name.as_bytes()))
@@ -171,38 +295,70 @@ impl Follower {
         self.turn_away(from, &refusal.reason);
         let current = self.current.lock();
         if current.is_none() && !matches!(refusal.code.as_str(), "busy" | "stopping" | "session") {
-            let reason = format!("refused the primary at {}: {}; {}", from.ip(), refusal.reason, refusal.cure);
-            let (data, reason_code, cause) = (self.data(), refusal.code.clone(), Some(Cause::PrimaryRefused));
-            self.status.put(StateLine { state: State::Wait, data, reason, reason_code, cause });
+            let reason = format!(
+                "refused the primary at {}: {}; {}",
+                from.ip(),
+                refusal.reason,
+                refusal.cure
+            );
+            let (data, reason_code, cause) = (
+                self.data(),
+                refusal.code.clone(),
+                Some(Cause::PrimaryRefused),
+            );
+            self.status.put(StateLine {
+                state: State::Wait,
+                data,
+                reason,
+                reason_code,
+                cause,
+            });
         }
     }
 }
 
 fn refuse(code: &str, reason: impl Into<String>, cure: &str) -> Refusal {
-    Refusal { reason: reason.into(), code: code.into(), cure: cure.into() }
+    Refusal {
+        reason: reason.into(),
+        code: code.into(),
+        cure: cure.into(),
+    }
 }
 
 // What a secondary gives up for its primary's data is kept, before anything of that is applied.
 
 impl Follower {
     /// What is given up for the primary's data is put aside before anything of that is applied.
-    pub(super) fn keep_what_loses(self: &Arc<Follower>, session: &Session, exclude: &Exclude, loses: bool) -> Result<(), String> {
+    pub(super) fn keep_what_loses(
+        self: &Arc<Follower>,
+        session: &Session,
+        exclude: &Exclude,
+        loses: bool,
+    ) -> Result<(), String> {
         kept::move_aside(session.objects().root(), &self.hidden, exclude).map_err(|why| {
             format!("what is in the directory cannot be moved aside ({why}); nothing of it is lost: correct that, or empty the directory yourself")
         })?;
         self.count_kept();
-        if loses { self.keep_changes(session, exclude) } else { Ok(()) }
+        if loses {
+            self.keep_changes(session, exclude)
+        } else {
+            Ok(())
+        }
     }
 
     /// Says of trees that were moved aside how much is in them, beside the copy.
     fn count_kept(self: &Arc<Follower>) {
-        if !kept::list(&self.hidden).is_ok_and(|trees| trees.iter().any(|tree| tree.moving.is_some())) {
+        if !kept::list(&self.hidden)
+            .is_ok_and(|trees| trees.iter().any(|tree| tree.moving.is_some()))
+        {
             return;
         }
         let follower = self.clone();
         let count = move || {
             match kept::count(&follower.hidden) {
-                Ok(()) => tracing::warn!("what was in the directory is kept: see `understudy kept`"),
+                Ok(()) => {
+                    tracing::warn!("what was in the directory is kept: see `understudy kept`")
+                }
                 Err(why) => tracing::warn!(%why, "what is kept was not counted"),
             }
             follower.status.changed();
@@ -225,16 +381,29 @@ impl Follower {
         }
         let budget = kept::Budget::of_free_space(&self.root).map_err(|why| why.to_string())?;
         // What is not tracked cannot be told from the rest.
-        let tracked = self.current.lock().as_ref().is_some_and(|current| current.compare == Compare::Changed);
+        let tracked = self
+            .current
+            .lock()
+            .as_ref()
+            .is_some_and(|current| current.compare == Compare::Changed);
         let mut dirty = self.activity_log.dirty();
         if tracked && !kept::names_anything(session.objects(), &dirty) {
             return Ok(());
         }
-        if !tracked || kept::fits_whole(session.objects(), &self.hidden, &budget).map_err(|why| why.to_string())? {
+        if !tracked
+            || kept::fits_whole(session.objects(), &self.hidden, &budget)
+                .map_err(|why| why.to_string())?
+        {
             dirty = DirtySet::everything();
         }
         let reason = "both nodes went on alone, and this one's changes were given up";
-        match kept::keep_changes(session.objects(), &self.hidden, (&dirty, exclude), (generation, reason), budget) {
+        match kept::keep_changes(
+            session.objects(),
+            &self.hidden,
+            (&dirty, exclude),
+            (generation, reason),
+            budget,
+        ) {
             Ok(Some(tree)) => {
                 tracing::warn!(
                     id = tree.id,
@@ -259,6 +428,13 @@ impl Follower {
         let budget = kept::Budget::of_free_space(&self.root)?;
         let reason = "it was changed while nobody held the directory, and undone";
         // Of no generation: what only this node has may still have to be kept.
-        kept::keep_changes(&objects, &self.hidden, (&dirty, &Exclude::default()), (Uuid::nil(), reason), budget).map(drop)
+        kept::keep_changes(
+            &objects,
+            &self.hidden,
+            (&dirty, &Exclude::default()),
+            (Uuid::nil(), reason),
+            budget,
+        )
+        .map(drop)
     }
 }

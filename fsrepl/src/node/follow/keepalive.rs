@@ -11,8 +11,14 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// Starts to watch `session`: the primary counts as lost after `timeout`.
-pub(super) fn start(follower: Arc<Follower>, session: Arc<Session>, timeout: Duration) -> io::Result<JoinHandle<()>> {
-    std::thread::Builder::new().name("pulse".into()).spawn(move || watch(&follower, &session, timeout))
+pub(super) fn start(
+    follower: Arc<Follower>,
+    session: Arc<Session>,
+    timeout: Duration,
+) -> io::Result<JoinHandle<()>> {
+    std::thread::Builder::new()
+        .name("pulse".into())
+        .spawn(move || watch(&follower, &session, timeout))
 }
 
 fn watch(follower: &Follower, session: &Session, timeout: Duration) {
@@ -36,15 +42,27 @@ fn watch(follower: &Follower, session: &Session, timeout: Duration) {
             PeerHealth::Well => {}
             PeerHealth::Speak => session.speak(),
             PeerHealth::Lost(silence) => {
-                let reason = format!("the primary has been silent for {:.1} s", silence.as_secs_f32());
+                let reason = format!(
+                    "the primary has been silent for {:.1} s",
+                    silence.as_secs_f32()
+                );
                 return session.hang_up_because(reason, "primary_silent");
             }
         }
         // Not when it is busy: the one who changes it may be waiting for the end of this session.
-        let bulk = follower.current.try_lock().and_then(|current| current.as_ref()?.bulk.clone());
-        let Some((bulk, flow)) = bulk.and_then(|bulk| bulk.flow().map(|flow| (bulk, flow))) else { continue };
+        let bulk = follower
+            .current
+            .try_lock()
+            .and_then(|current| current.as_ref()?.bulk.clone());
+        let Some((bulk, flow)) = bulk.and_then(|bulk| bulk.flow().map(|flow| (bulk, flow))) else {
+            continue;
+        };
         // Where small words do not arrive either, the primary ends the session.
-        if answers.tick(now, pulse.forgiven(), flow.on_way, flow.arrived).is_none() || !session.words_arrived() {
+        if answers
+            .tick(now, pulse.forgiven(), flow.on_way, flow.arrived)
+            .is_none()
+            || !session.words_arrived()
+        {
             continue;
         }
         let (reason, _) = narrow("the primary");

@@ -40,16 +40,30 @@ impl Shared {
         }
         if self.arbiter.asks() {
             *self.holding.lock() = Some((Instant::now(), reason.to_owned()));
-            self.status.set(State::Prim, Data::Uptodate, format!("{reason}: replies are held, asks whether it may go on"), "holding");
+            self.status.set(
+                State::Prim,
+                Data::Uptodate,
+                format!("{reason}: replies are held, asks whether it may go on"),
+                "holding",
+            );
         }
         let identity = self.identity.lock().clone();
         let next = identity.intent.unwrap_or_else(Uuid::nil);
-        match self.arbiter.go_on_alone(&identity, next, is_measured(code), &|| self.is_ending() || self.fenced.load(SeqCst)) {
-            LeadDecision::Granted { .. } | LeadDecision::Joined { .. } if self.fenced.load(SeqCst) => {
+        match self
+            .arbiter
+            .go_on_alone(&identity, next, is_measured(code), &|| {
+                self.is_ending() || self.fenced.load(SeqCst)
+            }) {
+            LeadDecision::Granted { .. } | LeadDecision::Joined { .. }
+                if self.fenced.load(SeqCst) =>
+            {
                 Err(may_not(Cause::Told, "it was told to stop serving"))
             }
             LeadDecision::Granted { superseded } => Ok((None, superseded)),
-            LeadDecision::Joined { generation, superseded } => Ok((Some(generation), superseded)),
+            LeadDecision::Joined {
+                generation,
+                superseded,
+            } => Ok((Some(generation), superseded)),
             LeadDecision::Refused { cause, reason } => Err(may_not(cause, &reason)),
         }
     }
@@ -80,12 +94,17 @@ impl Shared {
         self.activity_log.alone();
         let boot = boot_id().unwrap_or_default();
         self.store_identity(|identity| identity.begin(begin.generation, &begin.superseded, boot))?;
-        self.status.set(State::Alone, Data::Uptodate, "promoted", "promoted");
+        self.status
+            .set(State::Alone, Data::Uptodate, "promoted", "promoted");
         Ok(())
     }
 }
 
 fn may_not(cause: Cause, reason: &str) -> Failure {
-    let cure = if cause == Cause::Superseded { "the other node serves; this one follows as its secondary" } else { "" };
+    let cure = if cause == Cause::Superseded {
+        "the other node serves; this one follows as its secondary"
+    } else {
+        ""
+    };
     Failure::new(FailureKind::Refused, "cannot go on alone", reason, cure).because(cause)
 }

@@ -21,7 +21,10 @@ pub(super) fn start(shared: &Arc<Shared>, epoch: u32, links: [Arc<dyn Link>; 2],
         links[1].shutdown();
     };
     if let Err(why) = thread("pulse", beat) {
-        shared.primary.drop_peer(format!("its connection cannot be watched: {why}"), "internal");
+        shared.primary.drop_peer(
+            format!("its connection cannot be watched: {why}"),
+            "internal",
+        );
     }
 }
 
@@ -39,7 +42,12 @@ fn watch(shared: &Shared, epoch: u32, links: &[Arc<dyn Link>; 2], resync: String
     while primary.try_attached(epoch) {
         let (heard, sent) = primary.heard_and_sent();
         let now = primary.now();
-        std::thread::sleep(ways.iter().fold(pulse.pause(now, heard, sent), |pause, way| way.pause(now, pause)));
+        std::thread::sleep(
+            ways.iter()
+                .fold(pulse.pause(now, heard, sent), |pause, way| {
+                    way.pause(now, pause)
+                }),
+        );
         // Held: the resync must not end, and the state be PRIM, before this is said.
         let running = shared.progress.lock();
         let progress = running.clone();
@@ -47,7 +55,9 @@ fn watch(shared: &Shared, epoch: u32, links: &[Arc<dyn Link>; 2], resync: String
             && began.elapsed() > RETRY_IS_NEWS
             && let Some(resync) = resync.take()
         {
-            shared.status.set(State::Alone, Data::Uptodate, resync, "resync");
+            shared
+                .status
+                .set(State::Alone, Data::Uptodate, resync, "resync");
         }
         drop(running);
         let (heard, sent) = primary.heard_and_sent();
@@ -57,7 +67,10 @@ fn watch(shared: &Shared, epoch: u32, links: &[Arc<dyn Link>; 2], resync: String
             PeerHealth::Speak => primary.speak(),
             PeerHealth::Lost(_) if links[0].is_unread() => {}
             PeerHealth::Lost(silence) => {
-                let reason = format!("the secondary has been silent for {:.1} s", silence.as_secs_f32());
+                let reason = format!(
+                    "the secondary has been silent for {:.1} s",
+                    silence.as_secs_f32()
+                );
                 primary.drop_peer(reason, PEER_SILENT);
             }
         }
@@ -70,25 +83,48 @@ fn watch(shared: &Shared, epoch: u32, links: &[Arc<dyn Link>; 2], resync: String
             && let Some(still) = stuck.tick(now, acknowledged, progress)
         {
             let cause = progress.cause(acknowledged);
-            primary.drop_peer(format!("the resync has not moved for {:.0} s: {cause}", still.as_secs_f32()), STUCK);
+            primary.drop_peer(
+                format!(
+                    "the resync has not moved for {:.0} s: {cause}",
+                    still.as_secs_f32()
+                ),
+                STUCK,
+            );
         }
         // Where the secondary is not heard either, its silence is the reason, and due as soon.
         let is_heard = now.saturating_sub(heard) < timeout / 2;
-        if let Some((reason, code)) = stands_still(shared, links, &mut ways, (now, pulse.forgiven())).filter(|_| is_heard) {
+        if let Some((reason, code)) =
+            stands_still(shared, links, &mut ways, (now, pulse.forgiven())).filter(|_| is_heard)
+        {
             primary.drop_peer(reason, code);
         }
         let arrived = links[0].flow().map_or(0, |flow| flow.arrived);
         // A resync has a longer patience, above, as long as no application waits for what it sends.
         let held_up = primary.holds_up() || shared.volume.objects.locks.are_waited_for();
         let waits = (progress.is_none() || held_up) && primary.is_behind(acknowledged);
-        if let Some(still) = applies.tick(now, pulse.forgiven(), waits, acknowledged.wrapping_add(arrived)) {
-            let reason =
-                format!("the secondary is there and has applied nothing for {:.0} s: look at its disk and its log", still.as_secs_f32());
+        if let Some(still) = applies.tick(
+            now,
+            pulse.forgiven(),
+            waits,
+            acknowledged.wrapping_add(arrived),
+        ) {
+            let reason = format!(
+                "the secondary is there and has applied nothing for {:.0} s: look at its disk and its log",
+                still.as_secs_f32()
+            );
             primary.drop_peer(reason, PEER_STILL);
         }
         let flush = primary.oldest_flush();
-        if let Some(still) = flushes.tick(now, pulse.forgiven(), flush.is_some(), flush.unwrap_or_default()) {
-            let reason = format!("the secondary has not finished a flush for {:.0} s: look at its disk", still.as_secs_f32());
+        if let Some(still) = flushes.tick(
+            now,
+            pulse.forgiven(),
+            flush.is_some(),
+            flush.unwrap_or_default(),
+        ) {
+            let reason = format!(
+                "the secondary has not finished a flush for {:.0} s: look at its disk",
+                still.as_secs_f32()
+            );
             primary.drop_peer(reason, PEER_STILL);
         }
     }
@@ -102,10 +138,17 @@ fn stands_still(
     (now, forgiven): (Duration, Duration),
 ) -> Option<Reason> {
     let [ordered, questions] = [links[0].flow()?, links[1].flow()?];
-    let mut still = |at: usize, flow: Flow| ways[at].tick(now, forgiven, flow.on_way, flow.arrived).is_some();
+    let mut still = |at: usize, flow: Flow| {
+        ways[at]
+            .tick(now, forgiven, flow.on_way, flow.arrived)
+            .is_some()
+    };
     let (operations_stand, questions_stand) = (still(0, ordered), still(1, questions));
     if operations_stand {
-        let unknown = ("what is sent to the secondary does not arrive".to_owned(), PATH);
+        let unknown = (
+            "what is sent to the secondary does not arrive".to_owned(),
+            PATH,
+        );
         return Some(shared.primary.explain(&*links[0], unknown));
     }
     // The small words on the other connection do arrive.

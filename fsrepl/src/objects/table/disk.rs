@@ -46,12 +46,18 @@ impl Table {
     }
 
     fn meta(&self) -> Meta {
-        Meta { floor: self.floor(), next: ObjectId(self.next.load(Relaxed)), incarnation: self.incarnation() }
+        Meta {
+            floor: self.floor(),
+            next: ObjectId(self.next.load(Relaxed)),
+            incarnation: self.incarnation(),
+        }
     }
 
     /// Writes what waits; durably, with a floor.
     pub(super) fn write(&self, floor: Option<ObjectId>) -> io::Result<()> {
-        let Some(store) = &self.store else { return Ok(()) };
+        let Some(store) = &self.store else {
+            return Ok(());
+        };
         let _writer = self.writer.lock();
         if let Some(floor) = floor {
             self.reserve(ObjectId(floor.0 + 1));
@@ -74,7 +80,12 @@ impl Table {
                 None => {}
             }
         }
-        match store.write(&Batch { gone: &gone, put: &put, meta, durable: floor.is_some() }) {
+        match store.write(&Batch {
+            gone: &gone,
+            put: &put,
+            meta,
+            durable: floor.is_some(),
+        }) {
             Ok(replaced) => {
                 self.changes.lock().done();
                 self.floor.store(meta.floor.0, SeqCst);
@@ -110,7 +121,11 @@ impl Table {
         changes.put_back();
         for (number, shard) in self.entries.iter().enumerate() {
             self.versions[number].fetch_add(1, SeqCst);
-            for (id, _) in shard.read().iter().filter(|(id, entry)| **id != ObjectId::ROOT.0 && entry.lasts()) {
+            for (id, _) in shard
+                .read()
+                .iter()
+                .filter(|(id, entry)| **id != ObjectId::ROOT.0 && entry.lasts())
+            {
                 changes.note(ObjectId(*id), EntryChange::Put);
             }
         }
@@ -119,7 +134,9 @@ impl Table {
                 self.floor.fetch_min(meta.floor.0, SeqCst);
                 self.reserve(meta.next);
             }
-            Err(again) => tracing::error!(%why, %again, "the table of objects is lost until it can be opened again"),
+            Err(again) => {
+                tracing::error!(%why, %again, "the table of objects is lost until it can be opened again")
+            }
         }
     }
 
@@ -144,7 +161,10 @@ impl Table {
                 self.trims.fetch_add(1, SeqCst);
                 shard.retain(|id, entry| {
                     let id = ObjectId(*id);
-                    let stays = id == ObjectId::ROOT || entry.lookups > 0 || !entry.lasts() || changes.touches(id);
+                    let stays = id == ObjectId::ROOT
+                        || entry.lookups > 0
+                        || !entry.lasts()
+                        || changes.touches(id);
                     if !stays {
                         told.keep(id, (entry.names_epoch, entry.content_epoch));
                         dropped.push((entry.inode, id));
@@ -161,7 +181,10 @@ impl Table {
             }
         }
         // What the kernel holds stays: another look is worth while when much has come since.
-        self.room.store(OBJECTS_IN_MEMORY.max(self.count.load(Relaxed) + OBJECTS_IN_MEMORY / 4), Relaxed);
+        self.room.store(
+            OBJECTS_IN_MEMORY.max(self.count.load(Relaxed) + OBJECTS_IN_MEMORY / 4),
+            Relaxed,
+        );
     }
 
     /// Forgets all objects above `floor`: they are not those that the peer means by these ids. Nobody may use

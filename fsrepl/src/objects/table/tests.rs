@@ -40,19 +40,29 @@ impl Place {
 }
 
 fn directory(path: &Path) -> OwnedFd {
-    rustix::fs::open(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()).unwrap()
+    rustix::fs::open(
+        path,
+        OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC,
+        Mode::empty(),
+    )
+    .unwrap()
 }
 
 fn id_of(objects: &Objects, name: &str) -> ObjectId {
     let name = std::ffi::CString::new(name).unwrap();
     let stat = rustix::fs::statat(objects.root(), &*name, AtFlags::SYMLINK_NOFOLLOW).unwrap();
-    objects.identify(objects.root(), ObjectId::ROOT, &name, &stat).unwrap()
+    objects
+        .identify(objects.root(), ObjectId::ROOT, &name, &stat)
+        .unwrap()
 }
 
 /// An object that no file belongs to.
 fn made_up(inode: u64) -> Entry {
     let handle = Handle::from_parts(1, &inode.to_le_bytes()).unwrap();
-    Entry { verified: true, ..Entry::stored(handle, inode, Kind::File, ObjectId::ROOT) }
+    Entry {
+        verified: true,
+        ..Entry::stored(handle, inode, Kind::File, ObjectId::ROOT)
+    }
 }
 
 fn ids(known: &[(ObjectId, Kind)]) -> Vec<u64> {
@@ -76,10 +86,25 @@ fn what_was_committed_is_there_after_a_crash_and_what_is_younger_is_not() {
     let young = id_of(&objects, "young");
     objects.table.tidy_beyond(0, 0);
     let objects = place.crash(objects);
-    assert_eq!(names.iter().map(|name| id_of(&objects, name)).collect::<Vec<_>>(), before);
-    assert_eq!((objects.table.floor(), objects.table.incarnation()), (before[1], incarnation));
+    assert_eq!(
+        names
+            .iter()
+            .map(|name| id_of(&objects, name))
+            .collect::<Vec<_>>(),
+        before
+    );
+    assert_eq!(
+        (objects.table.floor(), objects.table.incarnation()),
+        (before[1], incarnation)
+    );
     assert_eq!(objects.table.birth_floor(), next);
-    assert_eq!(objects.table.known_in(ObjectId(0), ObjectId(u64::MAX)).len(), 4);
+    assert_eq!(
+        objects
+            .table
+            .known_in(ObjectId(0), ObjectId(u64::MAX))
+            .len(),
+        4
+    );
     // Reachable by id alone, without having been found by a name.
     assert!(objects.stat(before[0]).is_ok());
     assert!(objects.table.get(young).is_none());
@@ -117,7 +142,9 @@ fn the_next_id_behind_a_gap_is_found_in_memory_and_on_disk() {
     let near = id_of(&objects, "near");
     objects.table.reserve(ObjectId(1 << 40));
     let far = id_of(&objects, "far");
-    let next = |objects: &Objects| [near, ObjectId(near.0 + 1), ObjectId(far.0 + 1)].map(|id| objects.table.first_from(id));
+    let next = |objects: &Objects| {
+        [near, ObjectId(near.0 + 1), ObjectId(far.0 + 1)].map(|id| objects.table.first_from(id))
+    };
     assert_eq!(next(&objects), [Some(near), Some(far), None]);
     objects.table.commit(far).unwrap();
     assert_eq!(next(&place.crash(objects)), [Some(near), Some(far), None]);
@@ -163,7 +190,10 @@ fn an_inode_number_used_again_does_not_give_an_old_id_to_a_new_object() {
     let third = objects.table.add(made_up(77)).unwrap();
     objects.table.commit(third).unwrap();
     assert_eq!(objects.table.by_inode(77), Some(third));
-    assert_eq!(ids(&objects.table.known_in(ObjectId::FIRST, third)), [new.0, third.0]);
+    assert_eq!(
+        ids(&objects.table.known_in(ObjectId::FIRST, third)),
+        [new.0, third.0]
+    );
 }
 
 #[test]
@@ -176,10 +206,16 @@ fn an_id_can_be_entered_again_for_another_file() {
     let objects = place.crash(objects);
     objects.table.insert(id, made_up(2));
     assert_eq!(objects.table.get(id).unwrap().inode, 2);
-    assert_eq!((objects.table.by_inode(1), objects.table.by_inode(2)), (None, Some(id)));
+    assert_eq!(
+        (objects.table.by_inode(1), objects.table.by_inode(2)),
+        (None, Some(id))
+    );
     objects.table.commit(id).unwrap();
     let objects = place.crash(objects);
-    assert_eq!((objects.table.by_inode(1), objects.table.by_inode(2)), (None, Some(id)));
+    assert_eq!(
+        (objects.table.by_inode(1), objects.table.by_inode(2)),
+        (None, Some(id))
+    );
     assert_eq!(objects.table.birth_floor(), ObjectId(501));
 }
 
@@ -187,16 +223,28 @@ fn an_id_can_be_entered_again_for_another_file() {
 fn ids_above_a_floor_are_forgotten_in_memory_and_on_disk() {
     let place = Place::new();
     let objects = place.open();
-    let all: Vec<_> = (1000..1100).map(|inode| objects.table.add(made_up(inode)).unwrap()).collect();
+    let all: Vec<_> = (1000..1100)
+        .map(|inode| objects.table.add(made_up(inode)).unwrap())
+        .collect();
     objects.table.commit(all[9]).unwrap();
     let waiting = objects.table.add(made_up(2000)).unwrap();
     let next = objects.table.birth_floor();
     objects.table.forget_above(all[9]).unwrap();
     let check = |objects: &Objects| {
-        assert_eq!(ids(&objects.table.known_in(ObjectId::FIRST, ObjectId(u64::MAX))), all[..10].iter().map(|id| id.0).collect::<Vec<_>>());
+        assert_eq!(
+            ids(&objects.table.known_in(ObjectId::FIRST, ObjectId(u64::MAX))),
+            all[..10].iter().map(|id| id.0).collect::<Vec<_>>()
+        );
         assert!(objects.table.get(all[10]).is_none() && objects.table.get(waiting).is_none());
-        assert_eq!((objects.table.by_inode(1009), objects.table.by_inode(1010)), (Some(all[9]), None));
-        assert_eq!(objects.table.birth_floor(), next, "ids are never given again");
+        assert_eq!(
+            (objects.table.by_inode(1009), objects.table.by_inode(1010)),
+            (Some(all[9]), None)
+        );
+        assert_eq!(
+            objects.table.birth_floor(),
+            next,
+            "ids are never given again"
+        );
     };
     check(&objects);
     objects.table.commit(all[9]).unwrap();
@@ -210,11 +258,18 @@ fn nothing_but_the_root_survives_a_clear() {
     let id = objects.table.add(made_up(5)).unwrap();
     objects.table.commit(id).unwrap();
     objects.clear().unwrap();
-    assert!(objects.table.get(id).is_none() && objects.table.by_inode(5).is_none() && objects.stat(ObjectId::ROOT).is_ok());
+    assert!(
+        objects.table.get(id).is_none()
+            && objects.table.by_inode(5).is_none()
+            && objects.stat(ObjectId::ROOT).is_ok()
+    );
     assert_eq!(objects.table.floor(), ObjectId(0));
     objects.table.commit(ObjectId(0)).unwrap();
     let objects = place.crash(objects);
-    assert_eq!((objects.table.len(), objects.table.birth_floor()), (1, ObjectId(id.0 + 1)));
+    assert_eq!(
+        (objects.table.len(), objects.table.birth_floor()),
+        (1, ObjectId(id.0 + 1))
+    );
 }
 
 #[test]
@@ -222,7 +277,9 @@ fn what_is_known_is_what_memory_and_disk_have_together() {
     let place = Place::new();
     let objects = place.open();
     let table = &objects.table;
-    let all: Vec<_> = (1..=20_000).map(|inode| table.add(made_up(inode)).unwrap()).collect();
+    let all: Vec<_> = (1..=20_000)
+        .map(|inode| table.add(made_up(inode)).unwrap())
+        .collect();
     table.commit(all[0]).unwrap();
     let (first, last) = (all[0], *all.last().unwrap());
     let young = table.add(made_up(30_000)).unwrap();
@@ -230,10 +287,16 @@ fn what_is_known_is_what_memory_and_disk_have_together() {
     table.set_local(all[4]);
     table.tidy_beyond(0, 0);
     table.remove(all[5]);
-    for range in [(first, ObjectId(first.0 + 255)), (first, ObjectId(u64::MAX))] {
+    for range in [
+        (first, ObjectId(first.0 + 255)),
+        (first, ObjectId(u64::MAX)),
+    ] {
         let known = ids(&table.known_in(range.0, range.1));
         assert_eq!(known[..4], [all[0].0, all[1].0, all[2].0, all[6].0]);
-        assert_eq!(known.len(), if range.1.0 == u64::MAX { 19_998 } else { 253 });
+        assert_eq!(
+            known.len(),
+            if range.1.0 == u64::MAX { 19_998 } else { 253 }
+        );
     }
     assert_eq!(ids(&table.known_in(last, young)), [last.0, young.0]);
     assert_eq!(table.len(), 1 + 19_998);
@@ -249,27 +312,44 @@ fn memory_is_bounded_and_what_left_it_comes_back_as_it_was() {
     let first = table.add(made_up(1)).unwrap();
     for inode in 2..=many {
         let id = table.add(made_up(inode)).unwrap();
-        table.change(id, |entry| entry.content_epoch = 3 + u32::from(inode.is_multiple_of(2)));
+        table.change(id, |entry| {
+            entry.content_epoch = 3 + u32::from(inode.is_multiple_of(2))
+        });
     }
-    assert!(table.count.load(Relaxed) <= 2 * OBJECTS_IN_MEMORY + OBJECTS_IN_MEMORY / 4 + OBJECTS_PENDING_MOST);
+    assert!(
+        table.count.load(Relaxed)
+            <= 2 * OBJECTS_IN_MEMORY + OBJECTS_IN_MEMORY / 4 + OBJECTS_PENDING_MOST
+    );
     table.change(first, |entry| entry.lookups = 1);
     table.set_local(ObjectId(first.0 + 1));
     table.commit(first).unwrap();
     assert!(table.count.load(Relaxed) <= OBJECTS_IN_MEMORY);
-    assert!(table.entries(first).read().contains_key(&first.0), "the kernel has it");
-    assert!(table.is_local(ObjectId(first.0 + 1)), "only memory knows that");
+    assert!(
+        table.entries(first).read().contains_key(&first.0),
+        "the kernel has it"
+    );
+    assert!(
+        table.is_local(ObjectId(first.0 + 1)),
+        "only memory knows that"
+    );
     let odd = |inode: u64| !inode.is_multiple_of(2);
     for inode in (3..=many).step_by(101) {
         let id = table.by_inode(inode).unwrap();
         assert_eq!(id.0, first.0 + inode - 1);
         let epoch = table.look(id, |entry| entry.content_epoch).unwrap();
         // Of an earlier session nothing need be known.
-        assert!(if odd(inode) { epoch != 4 } else { epoch == 4 }, "{inode}: {epoch}");
+        assert!(
+            if odd(inode) { epoch != 4 } else { epoch == 4 },
+            "{inode}: {epoch}"
+        );
     }
     for inode in 3..=many {
         assert!(table.by_inode(inode).is_some());
     }
-    assert!(table.count.load(Relaxed) <= 2 * OBJECTS_IN_MEMORY + OBJECTS_IN_MEMORY / 4, "reading alone fills it neither");
+    assert!(
+        table.count.load(Relaxed) <= 2 * OBJECTS_IN_MEMORY + OBJECTS_IN_MEMORY / 4,
+        "reading alone fills it neither"
+    );
     assert_eq!(table.len() as u64, many);
 }
 
@@ -305,7 +385,11 @@ fn a_damaged_table_is_put_aside_and_begun_anew() {
         damage(&mut bytes);
         std::fs::write(place.path(database), bytes).unwrap();
         let objects = place.open();
-        assert_eq!((objects.table.floor(), objects.table.len()), (ObjectId(0), 1), "damage {number}");
+        assert_eq!(
+            (objects.table.floor(), objects.table.len()),
+            (ObjectId(0), 1),
+            "damage {number}"
+        );
         assert!(place.path("hidden/objects.redb.damaged").exists());
         let id = id_of(&objects, "file");
         objects.table.commit(id).unwrap();
@@ -321,7 +405,11 @@ fn the_table_of_another_directory_is_not_believed() {
     let id = objects.table.add(made_up(9)).unwrap();
     objects.table.commit(id).unwrap();
     drop(objects);
-    std::fs::copy(place.path("hidden/objects.redb"), copy.path("hidden/objects.redb")).unwrap();
+    std::fs::copy(
+        place.path("hidden/objects.redb"),
+        copy.path("hidden/objects.redb"),
+    )
+    .unwrap();
     assert!(copy.open().table.get(id).is_none());
     assert!(place.open().table.get(id).is_some());
 }
@@ -330,8 +418,14 @@ fn the_table_of_another_directory_is_not_believed() {
 fn one_engine_at_a_time_has_the_table() {
     let place = Place::new();
     let objects = place.open();
-    let refused = Objects::open(directory(place.temp.path()), directory(&place.path("hidden")));
-    assert_eq!(refused.err().map(|why| why.kind()), Some(io::ErrorKind::ResourceBusy));
+    let refused = Objects::open(
+        directory(place.temp.path()),
+        directory(&place.path("hidden")),
+    );
+    assert_eq!(
+        refused.err().map(|why| why.kind()),
+        Some(io::ErrorKind::ResourceBusy)
+    );
     assert!(!place.path("hidden/objects.redb.damaged").exists());
     drop(objects);
     place.open();
@@ -364,7 +458,14 @@ fn a_full_disk_keeps_nothing_from_being_known() {
     crate::sys::in_private_mounts(|| {
         let place = Place::new();
         let size = c"size=24m";
-        rustix::mount::mount("none", place.temp.path(), "tmpfs", rustix::mount::MountFlags::empty(), Some(size)).unwrap();
+        rustix::mount::mount(
+            "none",
+            place.temp.path(),
+            "tmpfs",
+            rustix::mount::MountFlags::empty(),
+            Some(size),
+        )
+        .unwrap();
         std::fs::create_dir(place.path("hidden")).unwrap();
         let objects = place.open();
         let table = &objects.table;
@@ -372,17 +473,33 @@ fn a_full_disk_keeps_nothing_from_being_known() {
         table.commit(old).unwrap();
         let filler = std::fs::write(place.path("filler"), vec![1; 32 << 20]);
         assert_eq!(filler.unwrap_err().kind(), io::ErrorKind::StorageFull);
-        let few = (2..100).map(|inode| table.add(made_up(inode)).unwrap()).last().unwrap();
+        let few = (2..100)
+            .map(|inode| table.add(made_up(inode)).unwrap())
+            .last()
+            .unwrap();
         table.commit(few).unwrap();
-        let many = (100..50_000).map(|inode| table.add(made_up(inode)).unwrap()).last().unwrap();
+        let many = (100..50_000)
+            .map(|inode| table.add(made_up(inode)).unwrap())
+            .last()
+            .unwrap();
         assert!(table.commit(many).is_err());
         assert_eq!(table.floor(), few);
-        assert_eq!((table.by_inode(70_000), table.by_inode(49_999)), (Some(old), Some(many)));
+        assert_eq!(
+            (table.by_inode(70_000), table.by_inode(49_999)),
+            (Some(old), Some(many))
+        );
         table.remove(old);
         std::fs::remove_file(place.path("filler")).unwrap();
         table.commit(many).unwrap();
         let objects = place.crash(objects);
-        assert_eq!((objects.table.floor(), objects.table.by_inode(70_000), objects.table.by_inode(49_999)), (many, None, Some(many)));
+        assert_eq!(
+            (
+                objects.table.floor(),
+                objects.table.by_inode(70_000),
+                objects.table.by_inode(49_999)
+            ),
+            (many, None, Some(many))
+        );
         assert_eq!(objects.table.len(), 49_999);
         drop(objects);
         rustix::mount::unmount(place.temp.path(), rustix::mount::UnmountFlags::DETACH).unwrap();
@@ -407,7 +524,8 @@ fn commits_and_trims_beside_changes() {
                         assert_eq!(table.by_inode(inode), Some(id));
                         mine.push((inode, id));
                         if number % 3 == 0 {
-                            let (inode, id) = mine.swap_remove((number as usize * 7919) % mine.len());
+                            let (inode, id) =
+                                mine.swap_remove((number as usize * 7919) % mine.len());
                             table.unlink_inode(inode, id);
                             table.remove(id);
                             assert!(table.get(id).is_none() && table.by_inode(inode).is_none());
@@ -433,10 +551,17 @@ fn commits_and_trims_beside_changes() {
                 table.trim_to(0);
             }
         });
-        let mut all: Vec<_> = workers.into_iter().flat_map(|worker| worker.join().unwrap()).map(|(_, id)| id.0).collect();
+        let mut all: Vec<_> = workers
+            .into_iter()
+            .flat_map(|worker| worker.join().unwrap())
+            .map(|(_, id)| id.0)
+            .collect();
         ended.store(true, SeqCst);
         all.sort_unstable();
-        assert_eq!(ids(&table.known_in(ObjectId::FIRST, ObjectId(u64::MAX))), all);
+        assert_eq!(
+            ids(&table.known_in(ObjectId::FIRST, ObjectId(u64::MAX))),
+            all
+        );
         table.commit(ObjectId(0)).unwrap();
         assert_eq!(table.len(), all.len() + 1);
     });
@@ -459,8 +584,12 @@ fn how_long_it_takes() {
             objects.table.add(made_up(inode(number))).unwrap();
         }
     });
-    took("commit", &|objects| objects.table.commit(ObjectId(100)).unwrap());
-    took("commit of nothing", &|objects| objects.table.commit(ObjectId(100)).unwrap());
+    took("commit", &|objects| {
+        objects.table.commit(ObjectId(100)).unwrap()
+    });
+    took("commit of nothing", &|objects| {
+        objects.table.commit(ObjectId(100)).unwrap()
+    });
     took("100,000 look-ups in memory", &|objects| {
         (16..100_000).for_each(|id| assert!(objects.table.get(ObjectId(id)).is_some()));
     });
@@ -469,9 +598,19 @@ fn how_long_it_takes() {
         (16..100_000).for_each(|id| assert!(objects.table.get(ObjectId(id)).is_some()));
     });
     objects.table.trim_to(0);
-    took("100,000 look-ups by inode on disk, without order", &|objects| {
-        (1..=100_000).for_each(|number| assert!(objects.table.by_inode(inode(number * 7919 % 100_000 + 1)).is_some()));
-    });
+    took(
+        "100,000 look-ups by inode on disk, without order",
+        &|objects| {
+            (1..=100_000).for_each(|number| {
+                assert!(
+                    objects
+                        .table
+                        .by_inode(inode(number * 7919 % 100_000 + 1))
+                        .is_some()
+                )
+            });
+        },
+    );
     took("900,000 more, written on the way", &|objects| {
         for number in 100_001..=1_000_000 {
             objects.table.add(made_up(inode(number))).unwrap();
@@ -480,13 +619,30 @@ fn how_long_it_takes() {
             }
         }
     });
-    took("commit", &|objects| objects.table.commit(ObjectId(100)).unwrap());
+    took("commit", &|objects| {
+        objects.table.commit(ObjectId(100)).unwrap()
+    });
     took("known_in of all", &|objects| {
-        assert_eq!(objects.table.known_in(ObjectId(1), ObjectId(u64::MAX)).len(), 1_000_001);
+        assert_eq!(
+            objects
+                .table
+                .known_in(ObjectId(1), ObjectId(u64::MAX))
+                .len(),
+            1_000_001
+        );
     });
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    status.lines().filter(|line| line.starts_with("VmRSS") || line.starts_with("VmHWM")).for_each(|line| eprintln!("{line}"));
-    eprintln!("file: {} MiB", std::fs::metadata(place.path("hidden/objects.redb")).unwrap().len() >> 20);
+    status
+        .lines()
+        .filter(|line| line.starts_with("VmRSS") || line.starts_with("VmHWM"))
+        .for_each(|line| eprintln!("{line}"));
+    eprintln!(
+        "file: {} MiB",
+        std::fs::metadata(place.path("hidden/objects.redb"))
+            .unwrap()
+            .len()
+            >> 20
+    );
     let began = std::time::Instant::now();
     let objects = place.crash(objects);
     eprintln!("open after a crash, and a copy: {:?}", began.elapsed());
@@ -500,10 +656,16 @@ fn an_id_is_never_given_twice() {
     let objects = place.open();
     objects.table.reserve(ObjectId(OBJECT_IDS - 1));
     let last = objects.table.add(made_up(1)).unwrap();
-    assert_eq!((last, objects.table.add(made_up(2))), (ObjectId(OBJECT_IDS - 1), Err(Errno::OVERFLOW)));
+    assert_eq!(
+        (last, objects.table.add(made_up(2))),
+        (ObjectId(OBJECT_IDS - 1), Err(Errno::OVERFLOW))
+    );
     place.file("found");
     let stat = rustix::fs::statat(objects.root(), c"found", AtFlags::empty()).unwrap();
-    assert_eq!(objects.identify(objects.root(), ObjectId::ROOT, c"found", &stat), Err(Errno::OVERFLOW));
+    assert_eq!(
+        objects.identify(objects.root(), ObjectId::ROOT, c"found", &stat),
+        Err(Errno::OVERFLOW)
+    );
     assert_eq!(objects.table.get(last).unwrap().inode, 1);
 }
 
@@ -517,5 +679,8 @@ fn a_table_that_names_ids_nobody_gave_is_begun_anew() {
     objects.table.commit(ObjectId(20)).unwrap();
     drop(objects);
     let objects = place.open();
-    assert_eq!((objects.table.floor(), objects.table.birth_floor()), (ObjectId(0), ObjectId::FIRST));
+    assert_eq!(
+        (objects.table.floor(), objects.table.birth_floor()),
+        (ObjectId(0), ObjectId::FIRST)
+    );
 }

@@ -13,8 +13,12 @@ impl Primary {
     /// Is the reader while an acknowledgement is expected, unless somebody else is.
     pub(super) fn read_until(&self, enough: &dyn Fn() -> bool) {
         while self.expected.load(SeqCst) > 0 && !enough() {
-            let Some(mut reader) = self.reader.try_lock() else { return };
-            let Some(source) = reader.as_mut() else { return };
+            let Some(mut reader) = self.reader.try_lock() else {
+                return;
+            };
+            let Some(source) = reader.as_mut() else {
+                return;
+            };
             let mut outcome = Ok(());
             while outcome.is_ok() && self.expected.load(SeqCst) > 0 && !enough() {
                 outcome = self.read_some(source);
@@ -33,23 +37,37 @@ impl Primary {
             let applied = frame.header.seq.get();
             match frame.header.kind {
                 kind::ACK => {
-                    let stable = frame.body.chunks_exact(8).map(|seq| Seq::from_le_bytes(seq.try_into().expect("eight bytes")));
+                    let stable = frame
+                        .body
+                        .chunks_exact(8)
+                        .map(|seq| Seq::from_le_bytes(seq.try_into().expect("eight bytes")));
                     self.acked.fetch_max(applied, SeqCst);
                     self.write_order.arrived(applied);
                     unheard |= frame.header.aux.get() == op::UNHEARD;
-                    self.in_flight.lock().acknowledge(applied, stable, &mut completed);
+                    self.in_flight
+                        .lock()
+                        .acknowledge(applied, stable, &mut completed);
                 }
                 kind::FAILED => {
                     let failed: op::Failed = op::decode(frame.body).map_err(Stop::Garbled)?;
                     ended = Some(failed.reason);
                 }
-                other => return Err(Stop::Garbled(format!("a frame of kind {other} from the secondary"))),
+                other => {
+                    return Err(Stop::Garbled(format!(
+                        "a frame of kind {other} from the secondary"
+                    )));
+                }
             }
         }
         self.heard.store(self.clock(), SeqCst);
         if unheard {
-            let stuck = reader.source().0.flow().filter(|flow| flow.on_way && flow.repeated > 0);
-            self.small.store(stuck.map_or(0, |flow| flow.arrived + 1), SeqCst);
+            let stuck = reader
+                .source()
+                .0
+                .flow()
+                .filter(|flow| flow.on_way && flow.repeated > 0);
+            self.small
+                .store(stuck.map_or(0, |flow| flow.arrived + 1), SeqCst);
         }
         if !completed.is_empty() {
             self.expected.fetch_sub(completed.len(), SeqCst);
@@ -73,7 +91,10 @@ impl Primary {
     /// Reads once as the connection's reader, if nobody else is and bytes are there within `patience`.
     pub fn read_within(&self, patience: Duration) {
         let outcome = match self.reader.try_lock() {
-            Some(mut reader) => match reader.as_mut().map(|source| (source.source().0.readable(patience), source)) {
+            Some(mut reader) => match reader
+                .as_mut()
+                .map(|source| (source.source().0.readable(patience), source))
+            {
                 Some((Ok(true), source)) => {
                     let outcome = self.read_some(source);
                     self.after_reading(reader, outcome);
@@ -94,7 +115,11 @@ impl Primary {
         self.help();
     }
 
-    fn after_reading(&self, mut reader: parking_lot::MutexGuard<'_, Option<FrameReader<Source>>>, outcome: Result<(), Stop>) {
+    fn after_reading(
+        &self,
+        mut reader: parking_lot::MutexGuard<'_, Option<FrameReader<Source>>>,
+        outcome: Result<(), Stop>,
+    ) {
         let Err(stop) = outcome else { return };
         let Some(ended) = reader.take() else { return };
         drop(reader);
@@ -119,7 +144,8 @@ impl Primary {
                 loop {
                     while let Some(frame) = reader.next()? {
                         if frame.header.kind == kind::FAILED {
-                            let failed: op::Failed = op::decode(frame.body).map_err(Stop::Garbled)?;
+                            let failed: op::Failed =
+                                op::decode(frame.body).map_err(Stop::Garbled)?;
                             return Err(Stop::Told(failed.reason));
                         }
                     }

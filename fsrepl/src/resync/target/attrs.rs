@@ -19,27 +19,44 @@ impl Target {
         self.unlock(objects, op.object)?;
         let live = told("resync", objects.live(op.object))?;
         told("keep", objects.before_attributes(&*live))?;
-        let mut stat = told("resync", rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH))?;
+        let mut stat = told(
+            "resync",
+            rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH),
+        )?;
         // What the primary sent of the content ends in another time each.
         let mut stamped = false;
         if let Some(size) = meta.size.filter(|size| *size != stat.st_size as u64) {
             let fd = told("truncate", live.for_writing())?;
-            told("keep", objects.before_size(&*live, stat.st_size as u64, size))?;
+            told(
+                "keep",
+                objects.before_size(&*live, stat.st_size as u64, size),
+            )?;
             told("truncate", rustix::fs::ftruncate(fd, size))?;
             stamped = true;
         }
-        let owned = told("resync", own(live.as_fd(), &stat, meta.uid, meta.gid, meta.mode))?;
+        let owned = told(
+            "resync",
+            own(live.as_fd(), &stat, meta.uid, meta.gid, meta.mode),
+        )?;
         if set_xattrs(&live, &meta)? || owned {
             // An ACL changes the mode and a set-id bit may have gone with the owner: the primary's mode is last.
-            stat = told("resync", rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH))?;
-            told("resync", own(live.as_fd(), &stat, meta.uid, meta.gid, meta.mode))?;
+            stat = told(
+                "resync",
+                rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH),
+            )?;
+            told(
+                "resync",
+                own(live.as_fd(), &stat, meta.uid, meta.gid, meta.mode),
+            )?;
         }
         // At once, not lazily: most of what a resync brings is not touched again soon.
         objects.times.take(op.object);
         if stamped || mtime(&stat) != op.mtime {
             told("utimens", set_mtime(live.as_fd(), op.mtime))?;
         }
-        if let Some(wanted) = meta.flags.filter(|_| matches!(live.kind, Kind::File | Kind::Directory))
+        if let Some(wanted) = meta
+            .flags
+            .filter(|_| matches!(live.kind, Kind::File | Kind::Directory))
             && flags::set(&live, wanted)
         {
             objects.close(op.object);
@@ -92,13 +109,18 @@ impl Target {
 fn set_xattrs(live: &OpenObject, meta: &SyncMeta) -> Result<bool, ApplyError> {
     let mut changed = false;
     for name in told("xattr", xattr_names(live.as_fd()))? {
-        if !meta.xattrs.iter().any(|(wanted, _)| wanted[..] == *name.to_bytes()) {
+        if !meta
+            .xattrs
+            .iter()
+            .any(|(wanted, _)| wanted[..] == *name.to_bytes())
+        {
             told("xattr", sys::remove_xattr(live.as_fd(), &name))?;
             changed = true;
         }
     }
     for (name, value) in &meta.xattrs {
-        let name = CString::new(&name[..]).map_err(|_| ApplyError::Nonsense("an attribute name with a NUL".into()))?;
+        let name = CString::new(&name[..])
+            .map_err(|_| ApplyError::Nonsense("an attribute name with a NUL".into()))?;
         if !has(live, &name, value) {
             told("xattr", sys::set_xattr(live.as_fd(), &name, value, 0))?;
             changed = true;

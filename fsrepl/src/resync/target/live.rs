@@ -73,7 +73,9 @@ impl Target {
         tracing::debug!(?concerned, %error, "an operation does not fit what is here: it will be compared");
         for id in concerned {
             let kind = objects.table.look(*id, |entry| entry.kind);
-            let kinds = kind.map_or(vec![Kind::File, Kind::Directory, Kind::Symlink], |kind| vec![kind]);
+            let kinds = kind.map_or(vec![Kind::File, Kind::Directory, Kind::Symlink], |kind| {
+                vec![kind]
+            });
             self.remember(kinds.into_iter().map(|kind| (*id, kind)))?;
             self.owed.lock().doubt(*id);
         }
@@ -93,7 +95,9 @@ impl Target {
                     self.unlock(objects, op.object)?;
                 }
                 match apply(objects, op) {
-                    Err(ApplyError::System { why: Errno::PERM, .. }) => {
+                    Err(ApplyError::System {
+                        why: Errno::PERM, ..
+                    }) => {
                         self.unlock(objects, op.object)?;
                         apply(objects, op)
                     }
@@ -108,7 +112,9 @@ impl Target {
                 Ok(outcome)
             }
             kind::CREATE => match apply(objects, op) {
-                Err(ApplyError::System { why: Errno::PERM, .. }) => {
+                Err(ApplyError::System {
+                    why: Errno::PERM, ..
+                }) => {
                     self.unlock(objects, nonsense::<Create>(op.body)?.parent)?;
                     apply(objects, op)
                 }
@@ -129,7 +135,13 @@ impl Target {
     /// there next, and everything in that would be missing here.
     fn unlink(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
         let mut outcome = apply(objects, op);
-        if matches!(outcome, Err(ApplyError::System { why: Errno::PERM, .. })) {
+        if matches!(
+            outcome,
+            Err(ApplyError::System {
+                why: Errno::PERM,
+                ..
+            })
+        ) {
             self.unlock_names(objects, &[&nonsense(op.body)?])?;
             outcome = apply(objects, op);
         }
@@ -144,13 +156,25 @@ impl Target {
 
     fn rename(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
         let Rename { from, to, .. } = nonsense(op.body)?;
-        let doubted = [from.parent, to.parent].iter().any(|dir| self.owed.lock().doubts(*dir));
+        let doubted = [from.parent, to.parent]
+            .iter()
+            .any(|dir| self.owed.lock().doubts(*dir));
         if doubted {
             // Something else may have the name there: moved, it would pass for what the primary moved.
-            return Err(ApplyError::System { what: "rename", why: Errno::STALE });
+            return Err(ApplyError::System {
+                what: "rename",
+                why: Errno::STALE,
+            });
         }
         let mut outcome = apply(objects, op);
-        if matches!(outcome, Err(ApplyError::System { why: Errno::INVAL, .. })) && op.offset != 0 {
+        if matches!(
+            outcome,
+            Err(ApplyError::System {
+                why: Errno::INVAL,
+                ..
+            })
+        ) && op.offset != 0
+        {
             self.park_loose(objects, ObjectId(op.offset))?;
             outcome = apply(objects, op);
         }
@@ -160,7 +184,9 @@ impl Target {
                 self.park_directory(objects, &rename.to)?;
                 apply(objects, op)
             }
-            Err(ApplyError::System { why: Errno::PERM, .. }) => {
+            Err(ApplyError::System {
+                why: Errno::PERM, ..
+            }) => {
                 self.unlock_names(objects, &[&from, &to])?;
                 apply(objects, op)
             }
@@ -174,12 +200,17 @@ impl Target {
             self.unlock(objects, name.parent)?;
             let dir = told("unlock", objects.live(name.parent))?;
             let path = name_in(dir.id, &name.name)?;
-            let Some(stat) = look(&*dir, &path)? else { continue };
+            let Some(stat) = look(&*dir, &path)? else {
+                continue;
+            };
             if let Some(id) = owner(objects, dir.as_fd(), &path, stat.st_ino) {
                 self.unlock(objects, id)?;
             } else if let Some(it) = told("unlock", open_plain(dir.as_fd(), &path))? {
                 told("keep", objects.before_unlocking([it.as_fd()]))?;
-                flags::change(it.as_fd(), flags::of(it.as_fd()).unwrap_or(0) & !flags::LOCKING);
+                flags::change(
+                    it.as_fd(),
+                    flags::of(it.as_fd()).unwrap_or(0) & !flags::LOCKING,
+                );
             }
         }
         Ok(())
@@ -189,7 +220,10 @@ impl Target {
     fn park_directory(&mut self, objects: &Objects, name: &Name) -> Result<(), ApplyError> {
         let dir = told("park", objects.live(name.parent))?;
         let path = name_in(dir.id, &name.name)?;
-        let stat = told("park", rustix::fs::statat(&*dir, &*path, AtFlags::SYMLINK_NOFOLLOW))?;
+        let stat = told(
+            "park",
+            rustix::fs::statat(&*dir, &*path, AtFlags::SYMLINK_NOFOLLOW),
+        )?;
         self.park(objects, &dir, &path, stat.st_ino)?;
         objects.times.set(name.parent, name.parent_mtime);
         Ok(())
@@ -197,5 +231,11 @@ impl Target {
 }
 
 fn is_full(error: &ApplyError) -> bool {
-    matches!(error, ApplyError::System { why: Errno::NOTEMPTY | Errno::EXIST, .. })
+    matches!(
+        error,
+        ApplyError::System {
+            why: Errno::NOTEMPTY | Errno::EXIST,
+            ..
+        }
+    )
 }

@@ -72,7 +72,10 @@ pub struct Purging {
 
 impl Purging {
     /// Does `work` when what runs has ended.
-    fn behind(&mut self, work: impl FnOnce(&AtomicBool) -> Sys<()> + Send + 'static) -> Result<(), ApplyError> {
+    fn behind(
+        &mut self,
+        work: impl FnOnce(&AtomicBool) -> Sys<()> + Send + 'static,
+    ) -> Result<(), ApplyError> {
         let (stop, before) = (self.stop.clone(), self.thread.take());
         let both = move || {
             before.map_or(Ok(()), |before| before.join().unwrap_or(Err(Errno::IO)))?;
@@ -85,7 +88,9 @@ impl Purging {
 
     /// Waits for the end.
     pub fn wait(mut self) -> Sys<()> {
-        self.thread.take().map_or(Ok(()), |thread| thread.join().unwrap_or(Err(Errno::IO)))
+        self.thread
+            .take()
+            .map_or(Ok(()), |thread| thread.join().unwrap_or(Err(Errno::IO)))
     }
 }
 
@@ -119,15 +124,26 @@ fn look(dir: impl AsFd, path: &CStr) -> Result<Option<Stat>, ApplyError> {
 fn owner(objects: &Objects, dir: BorrowedFd<'_>, path: &CStr, inode: u64) -> Option<ObjectId> {
     let id = objects.table.by_inode(inode)?;
     let handle = sys::name_to_handle(dir, path).ok()?;
-    objects.table.look(id, |entry| entry.handle == handle).unwrap_or(false).then_some(id)
+    objects
+        .table
+        .look(id, |entry| entry.handle == handle)
+        .unwrap_or(false)
+        .then_some(id)
 }
 
 impl Target {
     /// Begins a resync. What an earlier one left parked stays: it may belong somewhere.
-    pub fn new(objects: &Objects, hidden: &OwnedFd, exclude: Exclude, activity_log: Option<Arc<ActivityLog>>) -> Sys<Target> {
+    pub fn new(
+        objects: &Objects,
+        hidden: &OwnedFd,
+        exclude: Exclude,
+        activity_log: Option<Arc<ActivityLog>>,
+    ) -> Sys<Target> {
         match rustix::fs::mkdirat(hidden, PARKED, Mode::RWXU) {
             // It broke off between the two renames that make room for another.
-            Ok(()) | Err(Errno::EXIST) if rustix::fs::accessat(hidden, NEXT, Access::EXISTS, AtFlags::empty()).is_ok() => {
+            Ok(()) | Err(Errno::EXIST)
+                if rustix::fs::accessat(hidden, NEXT, Access::EXISTS, AtFlags::empty()).is_ok() =>
+            {
                 let parked = open_directory(hidden, PARKED)?;
                 rustix::fs::renameat(hidden, NEXT, parked, c"x0")?;
             }
@@ -138,7 +154,8 @@ impl Target {
         let hidden = rustix::io::dup(hidden)?;
         let parked = open_directory(&hidden, PARKED)?;
         objects.set_outside(&parked)?;
-        let (unmentioned, owed, purging) = (FxHashMap::default(), Arc::default(), Purging::default());
+        let (unmentioned, owed, purging) =
+            (FxHashMap::default(), Arc::default(), Purging::default());
         let mut target = Target {
             hidden,
             parked,
@@ -154,12 +171,20 @@ impl Target {
             unlocked: Mutex::default(),
         };
         let found = names_in(&target.parked)?;
-        let numbered = found.iter().filter_map(|name| name.to_str().ok()?.strip_prefix('x')?.parse::<u64>().ok());
+        let numbered = found
+            .iter()
+            .filter_map(|name| name.to_str().ok()?.strip_prefix('x')?.parse::<u64>().ok());
         target.counter = numbered.max().unwrap_or(0);
-        for name in found.iter().filter(|name| name.to_bytes().first() == Some(&b'i')) {
-            let inode = rustix::fs::statat(&target.parked, &**name, AtFlags::SYMLINK_NOFOLLOW)?.st_ino;
+        for name in found
+            .iter()
+            .filter(|name| name.to_bytes().first() == Some(&b'i'))
+        {
+            let inode =
+                rustix::fs::statat(&target.parked, &**name, AtFlags::SYMLINK_NOFOLLOW)?.st_ino;
             // Under the number of an object that is another one by now, or none.
-            if owner(objects, target.parked.as_fd(), name, inode).is_none_or(|id| parked_name(id) != *name) {
+            if owner(objects, target.parked.as_fd(), name, inode)
+                .is_none_or(|id| parked_name(id) != *name)
+            {
                 target.set_aside(name)?;
             }
         }
@@ -177,7 +202,9 @@ impl Target {
         match op.kind {
             // A directory that is not here is in doubt like any other object: the primary sends it again, or knows
             // by then that it is gone there too.
-            kind::SYNC_NAMES => self.in_known(objects, &[op.object], |target| target.names(objects, op)),
+            kind::SYNC_NAMES => {
+                self.in_known(objects, &[op.object], |target| target.names(objects, op))
+            }
             kind::PARK => self.parked(objects, op),
             kind::PLACE => self.placed(objects, op),
             kind::SYNC_PURGE => {
@@ -186,12 +213,16 @@ impl Target {
                 point("purge-after");
                 Ok(())
             }
-            kind::SYNC_META => self.in_known(objects, &[op.object], |target| target.meta(objects, op)),
+            kind::SYNC_META => {
+                self.in_known(objects, &[op.object], |target| target.meta(objects, op))
+            }
             kind::SYNC_GONE => {
                 self.owed.lock().settle(op.object);
                 Ok(())
             }
-            other => Err(ApplyError::Nonsense(format!("{other} is no step of a resync"))),
+            other => Err(ApplyError::Nonsense(format!(
+                "{other} is no step of a resync"
+            ))),
         }
     }
 
@@ -203,19 +234,30 @@ impl Target {
         let left = self.owed.lock().left();
         if !left.is_empty() {
             // What was surplus itself is gone with the rest of it.
-            self.purging.thread.take().map_or(Ok(()), |thread| told("purge", thread.join().unwrap_or(Err(Errno::IO))))?;
+            self.purging.thread.take().map_or(Ok(()), |thread| {
+                told("purge", thread.join().unwrap_or(Err(Errno::IO)))
+            })?;
         }
         let there = |id: &ObjectId| {
-            let stat = objects.any_fd(*id).and_then(|fd| rustix::fs::statat(&*fd, c"", AtFlags::EMPTY_PATH));
+            let stat = objects
+                .any_fd(*id)
+                .and_then(|fd| rustix::fs::statat(&*fd, c"", AtFlags::EMPTY_PATH));
             stat.is_ok_and(|stat| stat.st_nlink > 0)
         };
         if let Some(id) = left.iter().find(|id| there(id)) {
-            return Err(ApplyError::Nonsense(format!("the resync is said to be over, but {id} was never sent")));
+            return Err(ApplyError::Nonsense(format!(
+                "the resync is said to be over, but {id} was never sent"
+            )));
         }
         if self.mismatches > 0 {
-            tracing::info!(operations = self.mismatches, "operations did not fit what was here and were compared instead");
+            tracing::info!(
+                operations = self.mismatches,
+                "operations did not fit what was here and were compared instead"
+            );
         }
-        objects.has_leftovers.store(!self.exclude.is_empty(), SeqCst);
+        objects
+            .has_leftovers
+            .store(!self.exclude.is_empty(), SeqCst);
         Ok(std::mem::take(&mut self.purging))
     }
 
@@ -227,7 +269,10 @@ impl Target {
             self.begin_directory(objects, op.object, &dir)?;
         }
         self.before_names(objects, &dir, &part.entries)?;
-        let strangers = part.entries.iter().filter(|(id, _)| objects.table.look(*id, |_| ()).is_none());
+        let strangers = part
+            .entries
+            .iter()
+            .filter(|(id, _)| objects.table.look(*id, |_| ()).is_none());
         self.remember(strangers.map(|(id, create)| (*id, Kind::of(create.mode))))?;
         for (id, create) in &part.entries {
             self.unmentioned.remove(&create.name[..]);
@@ -244,8 +289,15 @@ impl Target {
 
     /// All names of the directory have come: the others are surplus.
     fn park_unmentioned(&mut self, objects: &Objects, dir: &OpenObject) -> Result<(), ApplyError> {
-        let surplus: Vec<CString> = self.unmentioned.keys().filter_map(|name| component(name).ok()).collect();
-        told("keep", objects.before_names(dir, surplus.iter().map(CString::as_c_str)))?;
+        let surplus: Vec<CString> = self
+            .unmentioned
+            .keys()
+            .filter_map(|name| component(name).ok())
+            .collect();
+        told(
+            "keep",
+            objects.before_names(dir, surplus.iter().map(CString::as_c_str)),
+        )?;
         for (name, _) in std::mem::take(&mut self.unmentioned) {
             let path = component(&name)?;
             // It may have been moved meanwhile, as another name's object.
@@ -257,7 +309,12 @@ impl Target {
     }
 
     /// Names that are not what the table takes them for will change: saved at once, they cost one flush.
-    fn before_names(&self, objects: &Objects, dir: &OpenObject, entries: &[(ObjectId, Create)]) -> Result<(), ApplyError> {
+    fn before_names(
+        &self,
+        objects: &Objects,
+        dir: &OpenObject,
+        entries: &[(ObjectId, Create)],
+    ) -> Result<(), ApplyError> {
         if objects.keep().is_none() {
             return Ok(());
         }
@@ -269,10 +326,18 @@ impl Target {
                 changing.push(path);
             }
         }
-        told("keep", objects.before_names(dir, changing.iter().map(CString::as_c_str)))
+        told(
+            "keep",
+            objects.before_names(dir, changing.iter().map(CString::as_c_str)),
+        )
     }
 
-    fn begin_directory(&mut self, objects: &Objects, id: ObjectId, dir: &OpenObject) -> Result<(), ApplyError> {
+    fn begin_directory(
+        &mut self,
+        objects: &Objects,
+        id: ObjectId,
+        dir: &OpenObject,
+    ) -> Result<(), ApplyError> {
         if flags::get(dir).unwrap_or(0) & flags::LOCKING != 0 {
             self.unlock(objects, id)?;
         }
@@ -288,22 +353,38 @@ impl Target {
 
     /// Notes durably that these objects are not what both nodes had in common: a session that breaks off before
     /// it has sent them must not leave them for complete. Objects above the birth floor need no note.
-    pub(super) fn remember(&self, objects: impl Iterator<Item = (ObjectId, Kind)>) -> Result<(), ApplyError> {
-        let Some(activity_log) = &self.activity_log else { return Ok(()) };
+    pub(super) fn remember(
+        &self,
+        objects: impl Iterator<Item = (ObjectId, Kind)>,
+    ) -> Result<(), ApplyError> {
+        let Some(activity_log) = &self.activity_log else {
+            return Ok(());
+        };
         let aspect = |kind| match kind {
             Kind::File => Aspect::Content,
             Kind::Directory => Aspect::Entries,
             Kind::Symlink | Kind::Special => Aspect::Attrs,
         };
         let op = activity_log.begin();
-        op.mark_keys(objects.map(|(id, kind)| MarkKey::object(aspect(kind), id))).map_err(|why| {
-            tracing::error!(%why, "change tracking cannot be written");
-            ApplyError::System { what: "remember", why: Errno::from_io_error(&why).unwrap_or(Errno::IO) }
-        })
+        op.mark_keys(objects.map(|(id, kind)| MarkKey::object(aspect(kind), id)))
+            .map_err(|why| {
+                tracing::error!(%why, "change tracking cannot be written");
+                ApplyError::System {
+                    what: "remember",
+                    why: Errno::from_io_error(&why).unwrap_or(Errno::IO),
+                }
+            })
     }
 
     /// Puts object `id` under its name in `dir`, whatever was there. `loose`: see [`Target::move_directory`].
-    fn put(&mut self, objects: &Objects, dir: &OpenObject, id: ObjectId, create: &Create, loose: u64) -> Result<(), ApplyError> {
+    fn put(
+        &mut self,
+        objects: &Objects,
+        dir: &OpenObject,
+        id: ObjectId,
+        create: &Create,
+        loose: u64,
+    ) -> Result<(), ApplyError> {
         let path = name_in(dir.id, &create.name)?;
         let present = look(dir, &path)?;
         let wanted = Kind::of(create.mode);
@@ -333,14 +414,24 @@ impl Target {
     /// Whether the object is here, somewhere. An entry whose object is gone goes too, as does one that was given to another
     /// link or device: what they are never changes, and no content is compared.
     fn knows(&self, objects: &Objects, id: ObjectId, wanted: &Create) -> Result<bool, ApplyError> {
-        let Some((kind, inode)) = objects.table.look(id, |entry| (entry.kind, entry.inode)) else { return Ok(false) };
+        let Some((kind, inode)) = objects.table.look(id, |entry| (entry.kind, entry.inode)) else {
+            return Ok(false);
+        };
         let found = objects.any_fd(id).and_then(|fd| {
             let stat = rustix::fs::statat(&*fd, c"", AtFlags::EMPTY_PATH)?;
-            let target = if kind == Kind::Symlink { Some(rustix::fs::readlinkat(&*fd, c"", Vec::new())?) } else { None };
+            let target = if kind == Kind::Symlink {
+                Some(rustix::fs::readlinkat(&*fd, c"", Vec::new())?)
+            } else {
+                None
+            };
             Ok((stat, target))
         });
         match found {
-            Ok((stat, target)) if stat.st_nlink > 0 && kind == Kind::of(wanted.mode) && is_same(wanted, &stat, target.as_deref()) => {
+            Ok((stat, target))
+                if stat.st_nlink > 0
+                    && kind == Kind::of(wanted.mode)
+                    && is_same(wanted, &stat, target.as_deref()) =>
+            {
                 return Ok(true);
             }
             Ok(_) | Err(Errno::STALE | Errno::NOENT) => {}
@@ -369,7 +460,12 @@ impl Target {
             let fds: Vec<_> = it.iter().map(AsFd::as_fd).chain([dir.as_fd()]).collect();
             told("keep", objects.before_name(dir, path))?;
             told("keep", objects.before_unlocking(fds.iter().copied()))?;
-            told("place", freely(&fds, || rustix::fs::renameat(&self.parked, &*place, dir, path)))?;
+            told(
+                "place",
+                freely(&fds, || {
+                    rustix::fs::renameat(&self.parked, &*place, dir, path)
+                }),
+            )?;
         } else {
             // Its other name goes when the directory that holds it is compared.
             let object = told("place", objects.any_fd(id))?;
@@ -378,7 +474,10 @@ impl Target {
             match link() {
                 Err(Errno::PERM) => {
                     let live = told("place", objects.live(id))?;
-                    told("keep", objects.before_unlocking([live.as_fd(), dir.as_fd()]))?;
+                    told(
+                        "keep",
+                        objects.before_unlocking([live.as_fd(), dir.as_fd()]),
+                    )?;
                     told("place", freely(&[live.as_fd(), dir.as_fd()], link))?;
                 }
                 other => told("place", other)?,
@@ -390,17 +489,33 @@ impl Target {
 
     /// Renames a directory from wherever it is. Where `dir` is below it, `loose` (0: none) is a directory from
     /// `dir` upwards that is in a wrong place: parked, it leads there no more.
-    fn move_directory(&mut self, objects: &Objects, dir: &OpenObject, id: ObjectId, path: &CStr, loose: u64) -> Result<(), ApplyError> {
+    fn move_directory(
+        &mut self,
+        objects: &Objects,
+        dir: &OpenObject,
+        id: ObjectId,
+        path: &CStr,
+        loose: u64,
+    ) -> Result<(), ApplyError> {
         match self.rename_directory(objects, id, dir.as_fd(), path) {
             Err(Errno::INVAL) if loose != 0 => {
                 self.park_loose(objects, ObjectId(loose))?;
-                told("place", self.rename_directory(objects, id, dir.as_fd(), path))
+                told(
+                    "place",
+                    self.rename_directory(objects, id, dir.as_fd(), path),
+                )
             }
             other => told("place", other),
         }
     }
 
-    fn rename_directory(&self, objects: &Objects, id: ObjectId, dir: BorrowedFd<'_>, path: &CStr) -> Sys<()> {
+    fn rename_directory(
+        &self,
+        objects: &Objects,
+        id: ObjectId,
+        dir: BorrowedFd<'_>,
+        path: &CStr,
+    ) -> Sys<()> {
         let live = objects.live(id)?;
         let (above, name) = place_of(&*live)?;
         objects.before_name(&above, &name)?;
@@ -416,7 +531,10 @@ impl Target {
     }
 
     fn park_loose(&mut self, objects: &Objects, id: ObjectId) -> Result<(), ApplyError> {
-        told("park", self.rename_directory(objects, id, self.parked.as_fd(), &parked_name(id)))
+        told(
+            "park",
+            self.rename_directory(objects, id, self.parked.as_fd(), &parked_name(id)),
+        )
     }
 
     /// What is already there under the right name becomes object `id`, if it is of its kind and nobody's.
@@ -430,21 +548,39 @@ impl Target {
         stat: &Stat,
     ) -> Result<bool, ApplyError> {
         let same_kind = stat.st_mode & libc::S_IFMT == create.mode & libc::S_IFMT;
-        if !same_kind || stat.st_dev != objects.table.device() || owner(objects, dir.as_fd(), path, stat.st_ino).is_some() {
+        if !same_kind
+            || stat.st_dev != objects.table.device()
+            || owner(objects, dir.as_fd(), path, stat.st_ino).is_some()
+        {
             return Ok(false);
         }
         let link = Kind::of(stat.st_mode) == Kind::Symlink;
-        let target = if link { Some(told("resync", rustix::fs::readlinkat(dir, &**path, Vec::new()))?) } else { None };
+        let target = if link {
+            Some(told(
+                "resync",
+                rustix::fs::readlinkat(dir, &**path, Vec::new()),
+            )?)
+        } else {
+            None
+        };
         let same_thing = is_same(create, stat, target.as_deref());
         if same_thing {
             let handle = told("resync", sys::name_to_handle(dir.as_fd(), path))?;
-            objects.table.insert(id, Entry::new(handle, stat, create.parent));
+            objects
+                .table
+                .insert(id, Entry::new(handle, stat, create.parent));
         }
         Ok(same_thing)
     }
 
     /// Takes a name out of `dir`: a known object keeps its id in the parking place.
-    fn park(&mut self, objects: &Objects, dir: &OpenObject, path: &CStr, inode: u64) -> Result<(), ApplyError> {
+    fn park(
+        &mut self,
+        objects: &Objects,
+        dir: &OpenObject,
+        path: &CStr,
+        inode: u64,
+    ) -> Result<(), ApplyError> {
         let place = match owner(objects, dir.as_fd(), path, inode) {
             Some(id) => parked_name(id),
             None => self.another_name(),
@@ -462,11 +598,23 @@ impl Target {
         let other = self.another_name();
         let it = open_plain(self.parked.as_fd(), place)?;
         let fds: Vec<_> = it.iter().map(AsFd::as_fd).collect();
-        freely(&fds, || rustix::fs::renameat(&self.parked, place, &self.parked, &*other))
+        freely(&fds, || {
+            rustix::fs::renameat(&self.parked, place, &self.parked, &*other)
+        })
     }
 
-    fn park_as(&mut self, objects: &Objects, dir: &OpenObject, path: &CStr, place: &CStr) -> Result<(), ApplyError> {
-        let inode = told("park", rustix::fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW))?.st_ino;
+    fn park_as(
+        &mut self,
+        objects: &Objects,
+        dir: &OpenObject,
+        path: &CStr,
+        place: &CStr,
+    ) -> Result<(), ApplyError> {
+        let inode = told(
+            "park",
+            rustix::fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW),
+        )?
+        .st_ino;
         if look(&self.parked, place)?.is_some_and(|stat| stat.st_ino != inode) {
             told("park", self.set_aside(place))?;
         }
@@ -474,10 +622,14 @@ impl Target {
         let fds: Vec<_> = it.iter().map(AsFd::as_fd).chain([dir.as_fd()]).collect();
         told("keep", objects.before_name(dir, path))?;
         told("keep", objects.before_unlocking(fds.iter().copied()))?;
-        let mut moved = freely(&fds, || rustix::fs::renameat(dir, path, &self.parked, place));
+        let mut moved = freely(&fds, || {
+            rustix::fs::renameat(dir, path, &self.parked, place)
+        });
         if matches!(moved, Err(Errno::NOSPC | Errno::DQUOT)) {
             self.make_room(objects)?;
-            moved = freely(&fds, || rustix::fs::renameat(dir, path, &self.parked, place));
+            moved = freely(&fds, || {
+                rustix::fs::renameat(dir, path, &self.parked, place)
+            });
         }
         told("park", moved)?;
         // Two names of one inode: renaming one onto the other does nothing.
@@ -492,7 +644,12 @@ impl Target {
         let name: Name = nonsense(op.body)?;
         self.in_known(objects, &[name.parent], |target| {
             let dir = told("park", objects.live(name.parent))?;
-            target.park_as(objects, &dir, &name_in(dir.id, &name.name)?, &parked_name(op.object))?;
+            target.park_as(
+                objects,
+                &dir,
+                &name_in(dir.id, &name.name)?,
+                &parked_name(op.object),
+            )?;
             dir.changed();
             objects.times.set(name.parent, name.parent_mtime);
             Ok(())
@@ -519,7 +676,11 @@ impl Target {
             return Ok(());
         }
         for name in &names {
-            let id = name.to_str().ok().and_then(|name| name.strip_prefix('i')?.parse().ok()).map(ObjectId);
+            let id = name
+                .to_str()
+                .ok()
+                .and_then(|name| name.strip_prefix('i')?.parse().ok())
+                .map(ObjectId);
             let stat = look(&self.parked, name)?;
             if let (Some(id), Some(stat)) = (id, stat)
                 && (stat.st_nlink <= 1 || Kind::of(stat.st_mode) == Kind::Directory)
@@ -537,18 +698,27 @@ impl Target {
             // What is parked may be what the room is needed for.
             Err(Errno::NOSPC | Errno::DQUOT) => {
                 let never = AtomicBool::new(false);
-                return names.iter().try_for_each(|name| told("purge", remove_tree(&self.parked, name, &never)));
+                return names
+                    .iter()
+                    .try_for_each(|name| told("purge", remove_tree(&self.parked, name, &never)));
             }
             other => told("purge", other)?,
         }
         let parked = told("purge", rustix::io::dup(&self.parked))?;
         self.purging.going = vec![aside.clone()];
-        self.purging.behind(move |stop| remove_tree(&parked, &aside, stop))
+        self.purging
+            .behind(move |stop| remove_tree(&parked, &aside, stop))
     }
 
     /// What belongs to the last consistent state is moved aside instead; the rest stays in `names`.
-    fn keep_parked(&mut self, objects: &Objects, names: &mut Vec<CString>) -> Result<(), ApplyError> {
-        let Some(keep) = objects.keep() else { return Ok(()) };
+    fn keep_parked(
+        &mut self,
+        objects: &Objects,
+        names: &mut Vec<CString>,
+    ) -> Result<(), ApplyError> {
+        let Some(keep) = objects.keep() else {
+            return Ok(());
+        };
         let mut taken = Vec::new();
         while let Some(name) = names.pop() {
             match told("purge", objects.keep_tree(&self.parked, &name))? {
@@ -576,7 +746,10 @@ impl Target {
 /// Whether a link leads where it should, and a device is the one that it should be.
 fn is_same(wanted: &Create, stat: &Stat, target: Option<&CStr>) -> bool {
     match Kind::of(stat.st_mode) {
-        Kind::Symlink => wanted.target.as_ref().is_none_or(|wanted| target.is_some_and(|target| wanted[..] == *target.to_bytes())),
+        Kind::Symlink => wanted
+            .target
+            .as_ref()
+            .is_none_or(|wanted| target.is_some_and(|target| wanted[..] == *target.to_bytes())),
         Kind::Special => stat.st_rdev == wanted.rdev,
         Kind::File | Kind::Directory => true,
     }

@@ -49,8 +49,16 @@ impl PendingObjects {
             for id in (first.0..=last.0).map(ObjectId) {
                 let empty = self.empty.contains(id);
                 match told.last_mut() {
-                    Some(Made { last, empty: before, .. }) if last.0 + 1 == id.0 && *before == empty => *last = id,
-                    _ => told.push(Made { first: id, last: id, empty }),
+                    Some(Made {
+                        last,
+                        empty: before,
+                        ..
+                    }) if last.0 + 1 == id.0 && *before == empty => *last = id,
+                    _ => told.push(Made {
+                        first: id,
+                        last: id,
+                        empty,
+                    }),
                 }
             }
         }
@@ -74,8 +82,15 @@ mod tests {
         let mut owed = PendingObjects::default();
         (1..=5).for_each(|id| owed.made(ObjectId(id)));
         owed.doubt(ObjectId(3));
-        let made = |first, last, empty| Made { first: ObjectId(first), last: ObjectId(last), empty };
-        assert_eq!(owed.tell(), [made(1, 2, true), made(3, 3, false), made(4, 5, true)]);
+        let made = |first, last, empty| Made {
+            first: ObjectId(first),
+            last: ObjectId(last),
+            empty,
+        };
+        assert_eq!(
+            owed.tell(),
+            [made(1, 2, true), made(3, 3, false), made(4, 5, true)]
+        );
         assert!(owed.tell().is_empty());
         (1..=4).for_each(|id| owed.settle(ObjectId(id)));
         assert_eq!(owed.left(), [ObjectId(5)]);

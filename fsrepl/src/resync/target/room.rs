@@ -20,7 +20,10 @@ impl Target {
     ) -> Result<(), ApplyError> {
         if self.no_room.is_none() {
             match act(self) {
-                Err(ApplyError::System { what, why: why @ (Errno::NOSPC | Errno::DQUOT) }) => self.no_room = Some((what, why)),
+                Err(ApplyError::System {
+                    what,
+                    why: why @ (Errno::NOSPC | Errno::DQUOT),
+                }) => self.no_room = Some((what, why)),
                 other => return other,
             }
         }
@@ -42,7 +45,8 @@ impl Target {
 
     /// The error of what found no room, if anything did: nothing may be recorded as being here then.
     pub fn had_room(&self) -> Result<(), ApplyError> {
-        self.no_room.map_or(Ok(()), |(what, why)| Err(ApplyError::System { what, why }))
+        self.no_room
+            .map_or(Ok(()), |(what, why)| Err(ApplyError::System { what, why }))
     }
 
     /// One part of a directory, of which nothing is put in place.
@@ -66,7 +70,12 @@ impl Target {
     /// The disk is full, perhaps of what is parked: that goes before its time, and the last consistent state with it. What turns out to
     /// belong somewhere is missing then, and is made and sent like anything else that is.
     pub fn make_room(&mut self, objects: &Objects) -> Result<(), ApplyError> {
-        told("keep", objects.keep().map_or(Ok(()), |keep| keep.give_up_for_room()))?;
+        told(
+            "keep",
+            objects
+                .keep()
+                .map_or(Ok(()), |keep| keep.give_up_for_room()),
+        )?;
         self.purge(objects)?;
         told("purge", std::mem::take(&mut self.purging).wait())
     }

@@ -10,7 +10,11 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::mpsc::channel;
 
-pub const ROOT: Caller = Caller { uid: 0, gid: 0, pid: 1 };
+pub const ROOT: Caller = Caller {
+    uid: 0,
+    gid: 0,
+    pid: 1,
+};
 
 /// A small generator (splitmix64).
 pub struct Rng(pub u64);
@@ -47,18 +51,32 @@ fn forget(volume: &Volume, id: ObjectId) {
 }
 
 pub fn find(volume: &Volume, path: &str) -> Sys<ObjectId> {
-    Path::new(path).iter().try_fold(ObjectId::ROOT, |parent, name| volume.lookup(parent, name).map(|(id, _)| id))
+    Path::new(path)
+        .iter()
+        .try_fold(ObjectId::ROOT, |parent, name| {
+            volume.lookup(parent, name).map(|(id, _)| id)
+        })
 }
 
 fn split(volume: &Volume, path: &str) -> Sys<(ObjectId, std::ffi::OsString)> {
     let path = Path::new(path);
     let name = path.file_name().ok_or(Errno::INVAL)?.to_owned();
-    Ok((find(volume, path.parent().unwrap().to_str().unwrap())?, name))
+    Ok((
+        find(volume, path.parent().unwrap().to_str().unwrap())?,
+        name,
+    ))
 }
 
 pub fn make(volume: &Volume, path: &str, mode: u32, target: Option<&str>) -> Sys<ObjectId> {
     let (parent, name) = split(volume, path)?;
-    let new = New { parent, name: &name, mode, umask: 0o022, rdev: 0, target: target.map(OsStr::new) };
+    let new = New {
+        parent,
+        name: &name,
+        mode,
+        umask: 0o022,
+        rdev: 0,
+        target: target.map(OsStr::new),
+    };
     wait(|done| volume.create(ROOT, new, done)).map(|(id, _)| id)
 }
 
@@ -73,7 +91,16 @@ pub fn create(volume: &Volume, path: &str) -> Sys<ObjectId> {
 pub fn write(volume: &Volume, path: &str, offset: u64, data: &[u8]) -> Sys<()> {
     let id = find(volume, path)?;
     for (number, piece) in data.chunks(1 << 20).enumerate() {
-        wait(|done| volume.write(ROOT, id, offset + ((number as u64) << 20), piece, false, done))?;
+        wait(|done| {
+            volume.write(
+                ROOT,
+                id,
+                offset + ((number as u64) << 20),
+                piece,
+                false,
+                done,
+            )
+        })?;
     }
     Ok(())
 }
@@ -116,7 +143,14 @@ pub fn set(volume: &Volume, path: &str, wish: Wish) -> Sys<()> {
     wait(|done| volume.setattr(ROOT, id, wish, done)).map(drop)
 }
 
-pub const NOTHING: Wish = Wish { mode: None, uid: None, gid: None, size: None, times: None, mtime: false };
+pub const NOTHING: Wish = Wish {
+    mode: None,
+    uid: None,
+    gid: None,
+    size: None,
+    times: None,
+    mtime: false,
+};
 
 pub fn xattr(volume: &Volume, path: &str, name: &str, value: Option<&[u8]>) -> Sys<()> {
     let id = find(volume, path)?;
@@ -140,10 +174,23 @@ pub const DEFAULT_ACL: &str = "system.posix_acl_default";
 /// An ACL that names `user`.
 pub fn acl(user: u32) -> Vec<u8> {
     // Tag, rights and id: owner, a user, group, mask, others.
-    let entries = [(0x01_u16, 7_u16, u32::MAX), (0x02, 5, user), (0x04, 5, u32::MAX), (0x10, 7, u32::MAX), (0x20, 4, u32::MAX)];
+    let entries = [
+        (0x01_u16, 7_u16, u32::MAX),
+        (0x02, 5, user),
+        (0x04, 5, u32::MAX),
+        (0x10, 7, u32::MAX),
+        (0x20, 4, u32::MAX),
+    ];
     let mut value = 2_u32.to_le_bytes().to_vec();
     entries.iter().for_each(|(tag, rights, id)| {
-        value.extend([&tag.to_le_bytes()[..], &rights.to_le_bytes(), &id.to_le_bytes()].concat());
+        value.extend(
+            [
+                &tag.to_le_bytes()[..],
+                &rights.to_le_bytes(),
+                &id.to_le_bytes(),
+            ]
+            .concat(),
+        );
     });
     value
 }
@@ -154,15 +201,26 @@ fn paths(root: &Path) -> (Vec<String>, Vec<String>) {
     let mut at = 0;
     while at < directories.len() {
         let dir = directories[at].clone();
-        let mut names: Vec<_> = std::fs::read_dir(root.join(&dir)).unwrap().map(|entry| entry.unwrap()).collect();
+        let mut names: Vec<_> = std::fs::read_dir(root.join(&dir))
+            .unwrap()
+            .map(|entry| entry.unwrap())
+            .collect();
         names.sort_by_key(|entry| entry.file_name());
         for entry in names {
             let name = entry.file_name().into_string().unwrap();
-            let path = if dir.is_empty() { name.clone() } else { format!("{dir}/{name}") };
+            let path = if dir.is_empty() {
+                name.clone()
+            } else {
+                format!("{dir}/{name}")
+            };
             if path == crate::apply::HIDDEN {
                 continue;
             }
-            if entry.file_type().unwrap().is_dir() { directories.push(path) } else { others.push(path) }
+            if entry.file_type().unwrap().is_dir() {
+                directories.push(path)
+            } else {
+                others.push(path)
+            }
         }
         at += 1;
     }
@@ -180,7 +238,12 @@ pub struct Actor {
 
 impl Actor {
     pub fn new(root: &Path, seed: u64) -> Actor {
-        Actor { root: root.to_owned(), rng: RefCell::new(Rng(seed)), done: Rc::default(), most: 40 }
+        Actor {
+            root: root.to_owned(),
+            rng: RefCell::new(Rng(seed)),
+            done: Rc::default(),
+            most: 40,
+        }
     }
 
     /// One operation; errors are as good as anything.
@@ -189,17 +252,38 @@ impl Actor {
         let (directories, others) = paths(&self.root);
         let any = |rng: &mut Rng| {
             let number = rng.below((directories.len() + others.len()) as u64) as usize;
-            directories.iter().chain(&others).nth(number).unwrap().clone()
+            directories
+                .iter()
+                .chain(&others)
+                .nth(number)
+                .unwrap()
+                .clone()
         };
         let dir = |rng: &mut Rng| directories[rng.below(directories.len() as u64) as usize].clone();
         let name = |rng: &mut Rng| {
-            let (dir, letter) = (directories[rng.below(directories.len() as u64) as usize].clone(), (b'a' + rng.below(6) as u8) as char);
-            if dir.is_empty() { letter.to_string() } else { format!("{dir}/{letter}") }
+            let (dir, letter) = (
+                directories[rng.below(directories.len() as u64) as usize].clone(),
+                (b'a' + rng.below(6) as u8) as char,
+            );
+            if dir.is_empty() {
+                letter.to_string()
+            } else {
+                format!("{dir}/{letter}")
+            }
         };
-        let file =
-            |rng: &mut Rng| if others.is_empty() { String::from("none") } else { others[rng.below(others.len() as u64) as usize].clone() };
+        let file = |rng: &mut Rng| {
+            if others.is_empty() {
+                String::from("none")
+            } else {
+                others[rng.below(others.len() as u64) as usize].clone()
+            }
+        };
         let crowded = directories.len() + others.len() > self.most;
-        let choice = if crowded && rng.one_in(2) { 4 } else { rng.below(16) };
+        let choice = if crowded && rng.one_in(2) {
+            4
+        } else {
+            rng.below(16)
+        };
         let (what, result) = match choice {
             0 => {
                 let path = name(&mut rng);
@@ -207,21 +291,41 @@ impl Actor {
             }
             1 | 2 => {
                 let (path, data) = (name(&mut rng), data(&mut rng));
-                (format!("put {path} {}", data.len()), put(volume, &path, &data))
+                (
+                    format!("put {path} {}", data.len()),
+                    put(volume, &path, &data),
+                )
             }
             3 => {
                 let path = name(&mut rng);
                 let target = format!("to {}", rng.below(3));
-                (format!("symlink {path}"), make(volume, &path, libc::S_IFLNK | 0o777, Some(&target)).map(drop))
+                (
+                    format!("symlink {path}"),
+                    make(volume, &path, libc::S_IFLNK | 0o777, Some(&target)).map(drop),
+                )
             }
             4 => {
                 let path = any(&mut rng);
                 (format!("remove {path}"), remove(volume, &path))
             }
             5 | 6 => {
-                let (from, to) = (any(&mut rng), if rng.one_in(2) { name(&mut rng) } else { any(&mut rng) });
-                let flags = if rng.one_in(3) { libc::RENAME_EXCHANGE } else { 0 };
-                (format!("rename {from} {to} {flags}"), rename(volume, &from, &to, flags))
+                let (from, to) = (
+                    any(&mut rng),
+                    if rng.one_in(2) {
+                        name(&mut rng)
+                    } else {
+                        any(&mut rng)
+                    },
+                );
+                let flags = if rng.one_in(3) {
+                    libc::RENAME_EXCHANGE
+                } else {
+                    0
+                };
+                (
+                    format!("rename {from} {to} {flags}"),
+                    rename(volume, &from, &to, flags),
+                )
             }
             7 => {
                 let (from, to) = (dir(&mut rng), name(&mut rng));
@@ -233,29 +337,56 @@ impl Actor {
             }
             9 | 10 => {
                 let (path, offset, data) = (file(&mut rng), place(&mut rng), data(&mut rng));
-                (format!("write {path} {offset} {}", data.len()), write(volume, &path, offset, &data))
+                (
+                    format!("write {path} {offset} {}", data.len()),
+                    write(volume, &path, offset, &data),
+                )
             }
             11 => {
                 let (path, size) = (file(&mut rng), place(&mut rng));
-                (format!("truncate {path} {size}"), set(volume, &path, Wish { size: Some(size), ..NOTHING }))
+                (
+                    format!("truncate {path} {size}"),
+                    set(
+                        volume,
+                        &path,
+                        Wish {
+                            size: Some(size),
+                            ..NOTHING
+                        },
+                    ),
+                )
             }
             12 => {
                 let path = any(&mut rng);
-                let wish = Wish { mode: Some(0o600 + rng.below(0o100) as u32), uid: Some(rng.below(3) as u32), ..NOTHING };
+                let wish = Wish {
+                    mode: Some(0o600 + rng.below(0o100) as u32),
+                    uid: Some(rng.below(3) as u32),
+                    ..NOTHING
+                };
                 (format!("chmod {path}"), set(volume, &path, wish))
             }
             13 => {
                 let path = any(&mut rng);
                 let name = ["user.one", DEFAULT_ACL][rng.below(2) as usize];
-                let value = if name == DEFAULT_ACL { acl(rng.below(3) as u32) } else { vec![rng.below(256) as u8; 9] };
+                let value = if name == DEFAULT_ACL {
+                    acl(rng.below(3) as u32)
+                } else {
+                    vec![rng.below(256) as u8; 9]
+                };
                 let value = (!rng.one_in(3)).then_some(&value[..]);
-                (format!("xattr {path} {name} {}", value.is_some()), xattr(volume, &path, name, value))
+                (
+                    format!("xattr {path} {name} {}", value.is_some()),
+                    xattr(volume, &path, name, value),
+                )
             }
             14 => {
                 let path = any(&mut rng);
                 // More often none than one: what is immutable ends most of what could happen to it.
                 let flags = [0, 0, 0x10, 0x20, 0x40, 0x80][rng.below(6) as usize];
-                (format!("flags {path} {flags:x}"), set_flags(volume, &path, flags))
+                (
+                    format!("flags {path} {flags:x}"),
+                    set_flags(volume, &path, flags),
+                )
             }
             _ => {
                 let modes = [
@@ -266,7 +397,10 @@ impl Actor {
                 ];
                 let (path, mode) = (file(&mut rng), modes[rng.below(4) as usize]);
                 let (offset, length) = (rng.below(40) * 4096, (1 + rng.below(20)) * 4096);
-                (format!("fallocate {path} {mode} {offset} {length}"), fallocate(volume, &path, mode, offset, length))
+                (
+                    format!("fallocate {path} {mode} {offset} {length}"),
+                    fallocate(volume, &path, mode, offset, length),
+                )
             }
         };
         self.done.borrow_mut().push(format!("{what}: {result:?}"));
@@ -288,5 +422,7 @@ fn data(rng: &mut Rng) -> Vec<u8> {
     let length = place(rng).min(if rng.one_in(10) { 6 << 20 } else { 200_000 });
     let byte = rng.number() as u8;
     // Few different bytes: equal blocks are to be found.
-    (0..length).map(|at| byte.wrapping_add((at >> 12) as u8 & 3)).collect()
+    (0..length)
+        .map(|at| byte.wrapping_add((at >> 12) as u8 & 3))
+        .collect()
 }

@@ -97,7 +97,9 @@ fn what_is_renamed_to_an_excluded_name_is_gone_there() {
 fn a_directory_that_gives_up_its_excluded_name_brings_what_is_in_it() {
     let mut pair = mirror(|pair| {
         let v = &pair.here;
-        ["cache", "cache/deep"].iter().for_each(|dir| mkdir(v, dir).unwrap());
+        ["cache", "cache/deep"]
+            .iter()
+            .for_each(|dir| mkdir(v, dir).unwrap());
         put(v, "cache/deep/file", b"content").unwrap();
         put(v, "cache/large", &vec![7; 5 << 20]).unwrap();
     });
@@ -122,10 +124,16 @@ fn a_directory_that_gives_up_its_excluded_name_brings_what_is_in_it() {
 #[test]
 fn a_directory_with_leftovers_can_be_removed_and_replaced() {
     let mut pair = mirror(|pair| {
-        ["data", "other", "new"].iter().for_each(|dir| mkdir(&pair.here, dir).unwrap());
+        ["data", "other", "new"]
+            .iter()
+            .for_each(|dir| mkdir(&pair.here, dir).unwrap());
         put(&pair.here, "data/file", b"content").unwrap();
     });
-    std::fs::write(pair.root_there.join("other/mine.tmp"), "of the time when this node led").unwrap();
+    std::fs::write(
+        pair.root_there.join("other/mine.tmp"),
+        "of the time when this node led",
+    )
+    .unwrap();
     std::fs::write(pair.root_there.join("new/mine.tmp"), "the same").unwrap();
     let v = pair.here.clone();
     remove(&v, "other").unwrap();
@@ -149,7 +157,15 @@ fn a_tree_that_was_excluded_itself_and_a_large_file_are_left_to_a_resync() {
     is_equal_after_resync(&mut pair, "a tree");
     pair.session(pair.plan(), &|| (), None).unwrap();
     let large = create(&v, "large.tmp").unwrap();
-    super::act::set(&v, "large.tmp", crate::apply::Wish { size: Some(CROSSING_BYTES + 1), ..super::act::NOTHING }).unwrap();
+    super::act::set(
+        &v,
+        "large.tmp",
+        crate::apply::Wish {
+            size: Some(CROSSING_BYTES + 1),
+            ..super::act::NOTHING
+        },
+    )
+    .unwrap();
     write(&v, "large.tmp", 9 << 20, b"content").unwrap();
     rename(&v, "large.tmp", "large", 0).unwrap();
     assert_eq!(find(&v, "large"), Ok(large));
@@ -174,6 +190,9 @@ fn a_file_saved_during_a_resync_is_not_forgotten() {
         }
     };
     let figures = pair.session(pair.plan(), &between, None).unwrap();
-    assert!(saved.get() && figures.kinds.contains_key(&kind::PLACE), "{figures:?}");
+    assert!(
+        saved.get() && figures.kinds.contains_key(&kind::PLACE),
+        "{figures:?}"
+    );
     is_equal(&pair, "saved during a resync");
 }

@@ -47,9 +47,14 @@ fn apply(file: &mut Vec<u8>, op: &Op) {
 
 /// Where the first part of [`COMPARE_FINE`] begins, from `at` on, that is a hole, or is none.
 fn next(file: &[u8], at: u64, hole: bool) -> u64 {
-    let parts = std::iter::successors(Some(at), |at| Some((at / FINE + 1) * FINE)).take_while(|at| *at < file.len() as u64);
-    let is_hole = |at: u64| is_zero(&file[at as usize..file.len().min(((at / FINE + 1) * FINE) as usize)]);
-    parts.into_iter().find(|at| is_hole(*at) == hole).unwrap_or(u64::MAX)
+    let parts = std::iter::successors(Some(at), |at| Some((at / FINE + 1) * FINE))
+        .take_while(|at| *at < file.len() as u64);
+    let is_hole =
+        |at: u64| is_zero(&file[at as usize..file.len().min(((at / FINE + 1) * FINE) as usize)]);
+    parts
+        .into_iter()
+        .find(|at| is_hole(*at) == hole)
+        .unwrap_or(u64::MAX)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -92,7 +97,9 @@ impl Model {
 
     fn arrive(&mut self, most: usize) {
         let most = most.min(self.flying.len());
-        self.flying.drain(..most).for_each(|op| apply(&mut self.there, &op));
+        self.flying
+            .drain(..most)
+            .for_each(|op| apply(&mut self.there, &op));
     }
 
     /// The application does something.
@@ -113,13 +120,17 @@ impl Model {
             Op::Punch(from, to) => *from..*to,
             Op::Size(new) => size.min(*new)..size.max(*new),
         };
-        self.marks.extend(touched.start / EXTENT..=touched.end / EXTENT);
+        self.marks
+            .extend(touched.start / EXTENT..=touched.end / EXTENT);
         apply(&mut self.here, &op);
         self.grown += (self.here.len() as u64).saturating_sub(size);
         let travels = match (&op, self.travels) {
             (_, Travels::Nothing) => None,
             (_, Travels::All) => Some(op),
-            (Op::Write(at, data), _) => self.cursors.written(ID, *at, data.len()).map(|sent| Op::Write(*at, data[..sent].to_vec())),
+            (Op::Write(at, data), _) => self
+                .cursors
+                .written(ID, *at, data.len())
+                .map(|sent| Op::Write(*at, data[..sent].to_vec())),
             _ => self.cursors.laid_out(ID).then_some(op),
         };
         travels.into_iter().for_each(|op| self.send(op));
@@ -140,8 +151,17 @@ impl Model {
 
     fn digests(&self, from: u64, length: u64, block: usize) -> (u64, Bytes) {
         let end = self.there.len().min((from + length) as usize);
-        let of = |block: &[u8]| if is_zero(block) { HOLE } else { digest::of(block) };
-        let digests: Vec<_> = self.there[end.min(from as usize)..end].chunks(block).map(of).collect();
+        let of = |block: &[u8]| {
+            if is_zero(block) {
+                HOLE
+            } else {
+                digest::of(block)
+            }
+        };
+        let digests: Vec<_> = self.there[end.min(from as usize)..end]
+            .chunks(block)
+            .map(of)
+            .collect();
         (self.there.len() as u64, digest::pack(&digests))
     }
 
@@ -189,7 +209,9 @@ impl Model {
             } else if file.is_refined(at) {
                 let data = &self.here[at as usize..end as usize];
                 let here: Vec<_> = data.chunks(COMPARE_FINE).map(digest::of).collect();
-                file.differing(at, &here).into_iter().for_each(|(from, to)| self.write(from, to.min(end)));
+                file.differing(at, &here)
+                    .into_iter()
+                    .for_each(|(from, to)| self.write(from, to.min(end)));
             } else {
                 self.write(at, end);
             }
@@ -199,8 +221,18 @@ impl Model {
     /// One pass over the file. True if the secondary has all of it.
     fn pass(&mut self) -> bool {
         let (whole, size) = (self.whole, self.here.len() as u64);
-        let marked = || self.marks.iter().map(|number| (number * EXTENT, (number + 1) * EXTENT)).collect();
-        let mut file = File::new(whole, false, size, if whole { vec![(0, size)] } else { marked() });
+        let marked = || {
+            self.marks
+                .iter()
+                .map(|number| (number * EXTENT, (number + 1) * EXTENT))
+                .collect()
+        };
+        let mut file = File::new(
+            whole,
+            false,
+            size,
+            if whole { vec![(0, size)] } else { marked() },
+        );
         self.travels = if whole { Travels::Some } else { Travels::All };
         (self.looked, self.grown) = (0, 0);
         // Questions come after what was sent before it was listed.
@@ -208,15 +240,25 @@ impl Model {
         let (mut ahead, mut last) = (VecDeque::new(), false);
         loop {
             while ahead.len() < 3 && !last {
-                let mut part =
-                    file.ask(ID, PIECE * (1 + self.rng.below(4)), |at| next(&self.here, at, false), |at| next(&self.here, at, true));
+                let mut part = file.ask(
+                    ID,
+                    PIECE * (1 + self.rng.below(4)),
+                    |at| next(&self.here, at, false),
+                    |at| next(&self.here, at, true),
+                );
                 last = part.last;
                 let late = self.rng.below(5) as usize;
                 self.arrive(late);
                 // Not all is worth a question.
                 if !self.rng.one_in(8) {
                     let ranges = part.ranges.iter().filter(|(from, to)| to > from);
-                    ranges.for_each(|(from, to)| part.there.enter(*from, &self.digests(*from, to - from, COMPARE_BLOCK), COMPARE_BLOCK));
+                    ranges.for_each(|(from, to)| {
+                        part.there.enter(
+                            *from,
+                            &self.digests(*from, to - from, COMPARE_BLOCK),
+                            COMPARE_BLOCK,
+                        )
+                    });
                 }
                 ahead.push_back(part);
             }
@@ -235,7 +277,11 @@ impl Model {
                     Next::Refine => {
                         let late = self.rng.below(5) as usize;
                         self.arrive(late);
-                        let said: Vec<_> = file.unsure.iter().map(|at| self.digests(*at, BLOCK, COMPARE_FINE)).collect();
+                        let said: Vec<_> = file
+                            .unsure
+                            .iter()
+                            .map(|at| self.digests(*at, BLOCK, COMPARE_FINE))
+                            .collect();
                         file.refined(said.iter());
                     }
                     Next::Wait => {}
@@ -249,7 +295,11 @@ impl Model {
                 }
                 self.cursors.set(ID, file.cursor());
                 // Each byte is compared, and once more where finer digests were asked for.
-                assert!(self.looked <= 2 * (size.max(self.marks.len() as u64 * EXTENT) + self.grown), "{} of {size}", self.looked);
+                assert!(
+                    self.looked <= 2 * (size.max(self.marks.len() as u64 * EXTENT) + self.grown),
+                    "{} of {size}",
+                    self.looked
+                );
                 if next == Next::Wait {
                     break;
                 }
@@ -262,7 +312,10 @@ fn history(seed: u64) {
     let mut rng = Rng(seed);
     let size = rng.below(LARGEST) as usize;
     let mut model = Model {
-        here: (0..size).step_by(COMPARE_FINE).flat_map(|at| vec![(at / COMPARE_FINE % 5) as u8; COMPARE_FINE.min(size - at)]).collect(),
+        here: (0..size)
+            .step_by(COMPARE_FINE)
+            .flat_map(|at| vec![(at / COMPARE_FINE % 5) as u8; COMPARE_FINE.min(size - at)])
+            .collect(),
         there: Vec::new(),
         flying: VecDeque::new(),
         cursors: Cursors::default(),
@@ -291,8 +344,20 @@ fn history(seed: u64) {
             }
         }
         model.arrive(usize::MAX);
-        let differs = || model.here.iter().zip(&model.there).position(|(here, there)| here != there);
-        assert!(model.here == model.there, "{} and {} bytes, different at {:?}", model.here.len(), model.there.len(), differs());
+        let differs = || {
+            model
+                .here
+                .iter()
+                .zip(&model.there)
+                .position(|(here, there)| here != there)
+        };
+        assert!(
+            model.here == model.there,
+            "{} and {} bytes, different at {:?}",
+            model.here.len(),
+            model.there.len(),
+            differs()
+        );
         (model.whole, model.travels) = (false, Travels::Nothing);
         model.marks.clear();
     }

@@ -85,7 +85,9 @@ impl Pipe {
         let there = self.there.lock().clone();
         let objects = &there.objects;
         while state.applied < seq && state.error.is_none() {
-            let Some(op) = state.queue.pop_front() else { break };
+            let Some(op) = state.queue.pop_front() else {
+                break;
+            };
             state.applied += 1;
             let op = Incoming {
                 kind: op.kind,
@@ -98,7 +100,15 @@ impl Pipe {
                 payload: &op.payload,
             };
             if std::env::var_os("UNDERSTUDY_SHOW").is_some() {
-                eprintln!("  {} {} {} at {} {:x} +{}", state.applied, op.kind, op.object, op.offset, op.aux, op.payload.len());
+                eprintln!(
+                    "  {} {} {} at {} {:x} +{}",
+                    state.applied,
+                    op.kind,
+                    op.object,
+                    op.offset,
+                    op.aux,
+                    op.payload.len()
+                );
             }
             let outcome = match (op.kind, &mut state.target) {
                 (30..=34 | 36, Some(target)) => target.step(objects, &op),
@@ -128,7 +138,11 @@ impl ResyncStream for Arc<Pipe> {
 
     fn given(&self) -> Seq {
         let state = self.state.lock();
-        if state.seq == state.before { 0 } else { state.seq }
+        if state.seq == state.before {
+            0
+        } else {
+            state.seq
+        }
     }
 
     fn wait_applied(&self, seq: Seq) -> bool {
@@ -190,7 +204,10 @@ impl BulkChannel for Questions<'_> {
         self.asked.set(self.asked.get() + 1);
         let mut state = self.pipe.state.lock();
         // The secondary counts what it has applied in this session.
-        assert!(after == 0 || after > state.before, "operation {after} is no operation of this session: the secondary waits for ever");
+        assert!(
+            after == 0 || after > state.before,
+            "operation {after} is no operation of this session: the secondary waits for ever"
+        );
         self.pipe.apply_to(&mut state, after);
         if state.error.is_some() {
             return Err("the secondary is gone".into());
@@ -198,7 +215,9 @@ impl BulkChannel for Questions<'_> {
         let there = self.pipe.there.lock().clone();
         let objects = &there.objects;
         let said = match &query.question {
-            Question::Digests { block, pieces } => Said::Digests(digest::answer(objects, *block, pieces)),
+            Question::Digests { block, pieces } => {
+                Said::Digests(digest::answer(objects, *block, pieces))
+            }
             Question::Stats(ids) => Said::Stats(digest::stats(objects, ids)),
             Question::Made => {
                 let owed = state.target.as_ref().map(|target| target.owed.clone());
@@ -206,16 +225,27 @@ impl BulkChannel for Questions<'_> {
             }
             Question::Marks(_) => return Err("nobody asks that here".into()),
             Question::Details(ids) => Said::Details(verify::details(objects, ids)),
-            Question::Entries { dir, after } => Said::Entries(verify::entries(objects, *dir, after)),
-            Question::Blocks { direct, block, pieces } => Said::Blocks(digest::answer_from(objects, *direct, *block, pieces)),
+            Question::Entries { dir, after } => {
+                Said::Entries(verify::entries(objects, *dir, after))
+            }
+            Question::Blocks {
+                direct,
+                block,
+                pieces,
+            } => Said::Blocks(digest::answer_from(objects, *direct, *block, pieces)),
             Question::Data(id, from) => Said::Data(verify::data(objects, *id, *from)),
         };
-        self.answers.push_back(Answer { number: query.number, said });
+        self.answers.push_back(Answer {
+            number: query.number,
+            said,
+        });
         Ok(())
     }
 
     fn receive(&mut self) -> Result<Answer, String> {
-        self.answers.pop_front().ok_or_else(|| "nothing was asked".into())
+        self.answers
+            .pop_front()
+            .ok_or_else(|| "nothing was asked".into())
     }
 }
 
@@ -235,7 +265,9 @@ pub struct Figures {
 
 impl Drop for Pair {
     fn drop(&mut self) {
-        [&self.root_here, &self.root_there].into_iter().for_each(|root| unlock(root));
+        [&self.root_here, &self.root_there]
+            .into_iter()
+            .for_each(|root| unlock(root));
     }
 }
 
@@ -254,12 +286,19 @@ pub struct Pair {
     pub floor: ObjectId,
 }
 
-fn replica(root: &std::path::Path, sink: Option<Arc<dyn ReplicationSink>>, slots: usize, exclude: &Exclude) -> Arc<Volume> {
+fn replica(
+    root: &std::path::Path,
+    sink: Option<Arc<dyn ReplicationSink>>,
+    slots: usize,
+    exclude: &Exclude,
+) -> Arc<Volume> {
     let hidden = root.join(HIDDEN);
     std::fs::create_dir_all(&hidden).unwrap();
     let dir = rustix::fs::open(root, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
-    let activity_log =
-        ActivityLog::create(rustix::fs::open(&hidden, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap(), Limits { slots });
+    let activity_log = ActivityLog::create(
+        rustix::fs::open(&hidden, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap(),
+        Limits { slots },
+    );
     let ongoing = Ongoing::default();
     ongoing.nameless.store(true, SeqCst);
     let objects = Objects::new(dir).unwrap();
@@ -289,7 +328,11 @@ fn clean(activity_log: &ActivityLog, seq: Seq, floor: ObjectId) {
         activity_log.stable(u64::MAX).unwrap();
     }
     activity_log.alone();
-    assert!(activity_log.dirty().is_empty() && activity_log.dirty().birth_floor == floor, "{:?}", activity_log.dirty());
+    assert!(
+        activity_log.dirty().is_empty() && activity_log.dirty().birth_floor == floor,
+        "{:?}",
+        activity_log.dirty()
+    );
 }
 
 impl Pair {
@@ -300,15 +343,41 @@ impl Pair {
 
     /// The same where these patterns stay local.
     pub fn excluding(slots: usize, patterns: &[&str]) -> Pair {
-        let exclude = Exclude::new(&patterns.iter().map(|pattern| (*pattern).to_owned()).collect::<Vec<_>>()).unwrap();
+        let exclude = Exclude::new(
+            &patterns
+                .iter()
+                .map(|pattern| (*pattern).to_owned())
+                .collect::<Vec<_>>(),
+        )
+        .unwrap();
         let temp = tempfile::tempdir().unwrap();
         let (root_here, root_there) = (temp.path().join("here"), temp.path().join("there"));
         std::fs::create_dir(&root_here).unwrap();
         std::fs::create_dir(&root_there).unwrap();
         let there = replica(&root_there, None, slots, &Exclude::default());
-        let pipe = Arc::new(Pipe { state: Mutex::default(), there: Mutex::new(there.clone()), lag: AtomicU64::new(0) });
-        let here = replica(&root_here, Some(pipe.clone()), slots, &exclude.beneath(&root_here));
-        Pair { _temp: temp, here, there, pipe, root_here, root_there, slots, exclude, epoch: 0, floor: ObjectId(0) }
+        let pipe = Arc::new(Pipe {
+            state: Mutex::default(),
+            there: Mutex::new(there.clone()),
+            lag: AtomicU64::new(0),
+        });
+        let here = replica(
+            &root_here,
+            Some(pipe.clone()),
+            slots,
+            &exclude.beneath(&root_here),
+        );
+        Pair {
+            _temp: temp,
+            here,
+            there,
+            pipe,
+            root_here,
+            root_there,
+            slots,
+            exclude,
+            epoch: 0,
+            floor: ObjectId(0),
+        }
     }
 
     fn activity_log(volume: &Volume) -> &ActivityLog {
@@ -317,7 +386,10 @@ impl Pair {
 
     /// The marks of both.
     pub fn plan(&self) -> Plan {
-        let mut plan = Plan::changed(&Self::activity_log(&self.here).dirty(), &Self::activity_log(&self.there).dirty());
+        let mut plan = Plan::changed(
+            &Self::activity_log(&self.here).dirty(),
+            &Self::activity_log(&self.there).dirty(),
+        );
         plan.dirty = plan.dirty.union(&DirtySet::new([], self.floor));
         plan
     }
@@ -328,12 +400,27 @@ impl Pair {
     }
 
     /// One session: `between` happens whenever it can; the connection ends after `cut` operations.
-    pub fn session(&mut self, plan: Plan, between: &dyn Fn(), cut: Option<u64>) -> Result<Figures, ResyncError> {
+    pub fn session(
+        &mut self,
+        plan: Plan,
+        between: &dyn Fn(),
+        cut: Option<u64>,
+    ) -> Result<Figures, ResyncError> {
         self.epoch += 1;
-        let hidden = rustix::fs::open(self.root_there.join(HIDDEN), OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
+        let hidden = rustix::fs::open(
+            self.root_there.join(HIDDEN),
+            OFlags::RDONLY | OFlags::DIRECTORY,
+            Mode::empty(),
+        )
+        .unwrap();
         self.there.objects.take_nameless().unwrap();
-        let target =
-            Target::new(&self.there.objects, &hidden, self.exclude.beneath(&self.root_there), self.there.activity_log.clone()).unwrap();
+        let target = Target::new(
+            &self.there.objects,
+            &hidden,
+            self.exclude.beneath(&self.root_there),
+            self.there.activity_log.clone(),
+        )
+        .unwrap();
         {
             let mut state = self.pipe.state.lock();
             let seq = state.seq;
@@ -349,7 +436,11 @@ impl Pair {
         }
         let progress = Progress::default();
         let asked = Cell::new(0);
-        let mut questions = Questions { pipe: &self.pipe, answers: VecDeque::new(), asked: &asked };
+        let mut questions = Questions {
+            pipe: &self.pipe,
+            answers: VecDeque::new(),
+            asked: &asked,
+        };
         let mut sync = Sync::new(&self.here, &self.pipe, &progress, self.epoch, plan, 0);
         sync.between = Some(between);
         let finish = || {
@@ -378,7 +469,12 @@ impl Pair {
                 panic!("the secondary cannot apply: {error}");
             }
             // What was on its way is lost.
-            *state = State { seq, applied: seq, parted: state.parted, ..State::default() };
+            *state = State {
+                seq,
+                applied: seq,
+                parted: state.parted,
+                ..State::default()
+            };
             return Err(why);
         }
         self.pipe.apply_to(&mut state, seq);
@@ -389,9 +485,15 @@ impl Pair {
         drop(state);
         self.floor = ObjectId(self.here.objects.table.birth_floor().0 - 1);
         clean(Self::activity_log(&self.here), seq, self.floor);
-        let hidden = rustix::fs::open(self.root_there.join(HIDDEN), OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
+        let hidden = rustix::fs::open(
+            self.root_there.join(HIDDEN),
+            OFlags::RDONLY | OFlags::DIRECTORY,
+            Mode::empty(),
+        )
+        .unwrap();
         // As a secondary that is in sync has it.
-        let activity_log = Arc::new(ActivityLog::create(hidden, Limits { slots: self.slots }).unwrap());
+        let activity_log =
+            Arc::new(ActivityLog::create(hidden, Limits { slots: self.slots }).unwrap());
         clean(&activity_log, seq, self.floor);
         self.set_journal_there(activity_log);
         Ok(figures)
@@ -400,7 +502,11 @@ impl Pair {
     /// Asks the secondary of a mirror.
     pub fn asking<T>(&self, act: impl FnOnce(&Arc<Pipe>, &mut dyn BulkChannel) -> T) -> T {
         let asked = Cell::new(0);
-        let mut questions = Questions { pipe: &self.pipe, answers: VecDeque::new(), asked: &asked };
+        let mut questions = Questions {
+            pipe: &self.pipe,
+            answers: VecDeque::new(),
+            asked: &asked,
+        };
         act(&self.pipe, &mut questions)
     }
 
@@ -414,7 +520,9 @@ impl Pair {
         }
         objects.settle(open(&self.root_there.join(HIDDEN))).unwrap();
         objects.take_nameless().unwrap();
-        objects.has_leftovers.store(!self.exclude.is_empty(), SeqCst);
+        objects
+            .has_leftovers
+            .store(!self.exclude.is_empty(), SeqCst);
         let there = Arc::new(Volume {
             objects,
             exclude: Exclude::default(),
@@ -438,7 +546,11 @@ impl Pair {
         let mut state = self.pipe.state.lock();
         let seq = state.seq;
         self.pipe.apply_to(&mut state, seq);
-        assert!(state.error.is_none(), "a mirror that cannot apply: {:?}", state.error);
+        assert!(
+            state.error.is_none(),
+            "a mirror that cannot apply: {:?}",
+            state.error
+        );
         state.mirror = false;
     }
 
@@ -453,6 +565,10 @@ impl Pair {
         let lines = self.differences();
         assert!(lines.is_empty(), "{what}:\n{}", lines.join("\n"));
         let hidden = self.root_there.join(HIDDEN);
-        assert_eq!(std::fs::read_dir(hidden.join("parked")).unwrap().count(), 0, "{what}: something is left parked");
+        assert_eq!(
+            std::fs::read_dir(hidden.join("parked")).unwrap().count(),
+            0,
+            "{what}: something is left parked"
+        );
     }
 }

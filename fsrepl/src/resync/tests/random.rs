@@ -7,7 +7,11 @@ use crate::resync::Plan;
 use std::sync::atomic::Ordering::SeqCst;
 
 fn seeds(usual: u64) -> Vec<u64> {
-    let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
+    let number = |name: &str| {
+        std::env::var(name)
+            .ok()
+            .map(|text| text.parse::<u64>().expect("a number"))
+    };
     match number("UNDERSTUDY_SEED") {
         Some(seed) => vec![seed],
         None => (0..number("UNDERSTUDY_SEEDS").unwrap_or(usual)).collect(),
@@ -40,7 +44,10 @@ fn history(seed: u64, shape: Shape) {
     let slots = [16, 64, 1024][rng.below(3) as usize];
     let mut pair = Pair::excluding(slots, shape.exclude);
     let here = Actor::new(&pair.root_here, rng.number());
-    let there = Actor { done: here.done.clone(), ..Actor::new(&pair.root_there, rng.number()) };
+    let there = Actor {
+        done: here.done.clone(),
+        ..Actor::new(&pair.root_there, rng.number())
+    };
     let _story = Story(here.done.clone());
     let note = |text: String| here.done.borrow_mut().push(text);
     (0..rng.below(60)).for_each(|_| here.act(&pair.here));
@@ -48,8 +55,13 @@ fn history(seed: u64, shape: Shape) {
     let mut plan = Plan::everything();
     plan.hash = rng.one_in(2);
     for session in 0..1 + rng.below(4) {
-        note(format!("session {session}, marks: {}", pair.plan().dirty.len()));
-        pair.pipe.lag.store([0, 3, 50][rng.below(3) as usize], SeqCst);
+        note(format!(
+            "session {session}, marks: {}",
+            pair.plan().dirty.len()
+        ));
+        pair.pipe
+            .lag
+            .store([0, 3, 50][rng.below(3) as usize], SeqCst);
         loop {
             let cut = (shape.breaks && rng.one_in(2)).then(|| rng.below(60));
             let volume = pair.here.clone();
@@ -60,7 +72,11 @@ fn history(seed: u64, shape: Shape) {
                     here.act(&volume);
                 }
             };
-            let outcome = pair.session(std::mem::replace(&mut plan, Plan::everything()), &between, cut);
+            let outcome = pair.session(
+                std::mem::replace(&mut plan, Plan::everything()),
+                &between,
+                cut,
+            );
             drop(volume);
             match outcome {
                 Ok(figures) => {
@@ -76,7 +92,10 @@ fn history(seed: u64, shape: Shape) {
                     plan = pair.plan();
                 }
                 Err(why) => {
-                    assert!(cut.is_some() || pair.was_let_go(), "the session ended: {why}");
+                    assert!(
+                        cut.is_some() || pair.was_let_go(),
+                        "the session ended: {why}"
+                    );
                     note(format!("broke off: {why}"));
                     plan = pair.plan();
                 }
@@ -113,22 +132,58 @@ fn run(what: &str, usual: u64, shape: Shape) {
 
 #[test]
 fn changes_on_one_side() {
-    run("changes_on_one_side", 500, Shape { live: false, surplus: false, breaks: false, exclude: &[] });
+    run(
+        "changes_on_one_side",
+        500,
+        Shape {
+            live: false,
+            surplus: false,
+            breaks: false,
+            exclude: &[],
+        },
+    );
 }
 
 #[test]
 fn changes_on_both_sides() {
-    run("changes_on_both_sides", 500, Shape { live: false, surplus: true, breaks: false, exclude: &[] });
+    run(
+        "changes_on_both_sides",
+        500,
+        Shape {
+            live: false,
+            surplus: true,
+            breaks: false,
+            exclude: &[],
+        },
+    );
 }
 
 #[test]
 fn an_application_that_goes_on() {
-    run("an_application_that_goes_on", 500, Shape { live: true, surplus: true, breaks: false, exclude: &[] });
+    run(
+        "an_application_that_goes_on",
+        500,
+        Shape {
+            live: true,
+            surplus: true,
+            breaks: false,
+            exclude: &[],
+        },
+    );
 }
 
 #[test]
 fn sessions_that_break_off() {
-    run("sessions_that_break_off", 500, Shape { live: true, surplus: true, breaks: true, exclude: &[] });
+    run(
+        "sessions_that_break_off",
+        500,
+        Shape {
+            live: true,
+            surplus: true,
+            breaks: true,
+            exclude: &[],
+        },
+    );
 }
 
 /// Files, trees and links get names that are excluded, and lose them. What was saved as `x.tmp` and renamed to `x` was refused,
@@ -136,12 +191,30 @@ fn sessions_that_break_off() {
 #[test]
 fn names_that_cross_the_border_of_what_is_excluded() {
     let exclude = &["/a/**", "/**/f", "/c/*/d"];
-    run("names_that_cross_the_border_of_what_is_excluded", 500, Shape { live: false, surplus: false, breaks: false, exclude });
+    run(
+        "names_that_cross_the_border_of_what_is_excluded",
+        500,
+        Shape {
+            live: false,
+            surplus: false,
+            breaks: false,
+            exclude,
+        },
+    );
 }
 
 /// What came in was forgotten when the session broke off before the secondary had it: its old content stayed there, in sync.
 #[test]
 fn names_that_cross_that_border_during_a_resync() {
     let exclude = &["/a/**", "/**/f", "/c/*/d"];
-    run("names_that_cross_that_border_during_a_resync", 320, Shape { live: true, surplus: true, breaks: true, exclude });
+    run(
+        "names_that_cross_that_border_during_a_resync",
+        320,
+        Shape {
+            live: true,
+            surplus: true,
+            breaks: true,
+            exclude,
+        },
+    );
 }

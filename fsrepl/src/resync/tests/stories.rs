@@ -1,7 +1,8 @@
 //! One thing each.
 
 use super::act::{
-    DEFAULT_ACL, NOTHING, acl, create, fallocate, find, link, make, mkdir, put, remove, rename, set, set_flags, write, xattr,
+    DEFAULT_ACL, NOTHING, acl, create, fallocate, find, link, make, mkdir, put, remove, rename,
+    set, set_flags, write, xattr,
 };
 use super::pair::{Figures, Pair};
 use crate::apply::Wish;
@@ -43,7 +44,9 @@ fn heal(pair: &mut Pair) -> Figures {
 fn what_is_renamed_moves_no_content_and_no_names() {
     let mut pair = apart(|pair| {
         let v = &pair.here;
-        ["from", "to", "from/many", "a"].iter().for_each(|dir| mkdir(v, dir).unwrap());
+        ["from", "to", "from/many", "a"]
+            .iter()
+            .for_each(|dir| mkdir(v, dir).unwrap());
         (0..600).for_each(|n| put(v, &format!("from/many/file {n}"), b"something").unwrap());
         put(v, "from/large", &vec![7; 20 << 20]).unwrap();
     });
@@ -59,7 +62,10 @@ fn a_session_that_names_no_directory_asks_at_once() {
     let mut pair = apart(|pair| put(&pair.here, "slot", b"before").unwrap());
     write(&pair.here, "slot", 0, b"behind").unwrap();
     let figures = heal(&mut pair);
-    assert!(!figures.kinds.contains_key(&kind::SYNC_NAMES) && figures.questions > 0, "{figures:?}");
+    assert!(
+        !figures.kinds.contains_key(&kind::SYNC_NAMES) && figures.questions > 0,
+        "{figures:?}"
+    );
 }
 
 #[test]
@@ -84,7 +90,9 @@ fn it_costs_what_changed() {
     let figures = [100, 2000].map(|files| {
         let mut pair = apart(|pair| {
             (0..files / 50).for_each(|dir| mkdir(&pair.here, &format!("dir {dir}")).unwrap());
-            (0..files).for_each(|n| put(&pair.here, &format!("dir {}/file {n}", n / 50), &[1; 3000]).unwrap());
+            (0..files).for_each(|n| {
+                put(&pair.here, &format!("dir {}/file {n}", n / 50), &[1; 3000]).unwrap()
+            });
         });
         write(&pair.here, "dir 1/file 60", 100, b"new").unwrap();
         put(&pair.here, "dir 0/born", b"new").unwrap();
@@ -93,7 +101,10 @@ fn it_costs_what_changed() {
     assert_eq!(figures[0].kinds, figures[1].kinds);
     assert_eq!(figures[0].questions, figures[1].questions);
     // Larger ids are a few bytes longer.
-    assert!(figures[0].sent.abs_diff(figures[1].sent) < 64, "{figures:?}");
+    assert!(
+        figures[0].sent.abs_diff(figures[1].sent) < 64,
+        "{figures:?}"
+    );
 }
 
 #[test]
@@ -137,7 +148,9 @@ fn names_that_swap_and_go_in_circles() {
 fn parent_and_child_change_places() {
     // Each directory has to leave the other before it can take it in.
     let mut pair = apart(|pair| {
-        ["a", "a/b", "a/b/c"].iter().for_each(|dir| mkdir(&pair.here, dir).unwrap());
+        ["a", "a/b", "a/b/c"]
+            .iter()
+            .for_each(|dir| mkdir(&pair.here, dir).unwrap());
         put(&pair.here, "a/b/c/file", b"file").unwrap();
     });
     rename(&pair.here, "a/b/c", "c", 0).unwrap();
@@ -150,7 +163,9 @@ fn parent_and_child_change_places() {
 fn a_directory_moves_into_one_that_is_still_below_it_there() {
     // Y is known, and so is the root that X leaves; but the secondary does not know yet that Y has left X.
     let mut pair = apart(|pair| {
-        ["first", "x", "x/y", "z"].iter().for_each(|dir| mkdir(&pair.here, dir).unwrap());
+        ["first", "x", "x/y", "z"]
+            .iter()
+            .for_each(|dir| mkdir(&pair.here, dir).unwrap());
     });
     rename(&pair.here, "x/y", "z/y", 0).unwrap();
     create(&pair.here, "first/file").unwrap();
@@ -162,14 +177,19 @@ fn a_directory_moves_into_one_that_is_still_below_it_there() {
     };
     let figures = pair.session(plan, &between, None).unwrap();
     pair.part();
-    assert!(moved.get() && figures.mismatches == 0 && figures.kinds.contains_key(&kind::RENAME), "{figures:?}");
+    assert!(
+        moved.get() && figures.mismatches == 0 && figures.kinds.contains_key(&kind::RENAME),
+        "{figures:?}"
+    );
     pair.must_be_equal("after the session");
 }
 
 /// A directory that the plan takes for known, and that is not there any more.
 fn lost_there() -> Pair {
     let pair = apart(|pair| {
-        ["known", "known/below", "known/below/deep"].iter().for_each(|dir| mkdir(&pair.here, dir).unwrap());
+        ["known", "known/below", "known/below/deep"]
+            .iter()
+            .for_each(|dir| mkdir(&pair.here, dir).unwrap());
         for name in ["known/a", "known/below/b", "known/below/deep/c"] {
             put(&pair.here, name, &[3; 10_000]).unwrap();
         }
@@ -214,7 +234,10 @@ fn what_was_made_anew_is_remembered_when_the_session_breaks_off() {
         let mut pair = lost_there();
         let plan = pair.plan();
         let outcome = pair.session(plan, &|| (), Some(cut));
-        assert!(matches!(outcome, Err(ResyncError::Connection | ResyncError::Bulk(_))), "{cut}");
+        assert!(
+            matches!(outcome, Err(ResyncError::Connection | ResyncError::Bulk(_))),
+            "{cut}"
+        );
         heal(&mut pair);
     }
 }
@@ -222,7 +245,9 @@ fn what_was_made_anew_is_remembered_when_the_session_breaks_off() {
 #[test]
 fn surplus_goes_and_what_the_other_side_lost_comes_back() {
     let mut pair = apart(|pair| {
-        ["a", "b", "a/inner"].iter().for_each(|dir| mkdir(&pair.here, dir).unwrap());
+        ["a", "b", "a/inner"]
+            .iter()
+            .for_each(|dir| mkdir(&pair.here, dir).unwrap());
         put(&pair.here, "a/file", &[1; 50_000]).unwrap();
         put(&pair.here, "a/inner/moved", &[2; 50_000]).unwrap();
         put(&pair.here, "b/removed", &[3; 50_000]).unwrap();
@@ -234,12 +259,24 @@ fn surplus_goes_and_what_the_other_side_lost_comes_back() {
     rename(&there, "a/inner", "a/surplus/inner", 0).unwrap();
     remove(&there, "b/removed").unwrap();
     write(&there, "a/file", 20_000, b"surplus").unwrap();
-    set(&there, "a/file", Wish { size: Some(30_000), ..NOTHING }).unwrap();
+    set(
+        &there,
+        "a/file",
+        Wish {
+            size: Some(30_000),
+            ..NOTHING
+        },
+    )
+    .unwrap();
     drop(there);
     pair.forget_there();
     let figures = heal(&mut pair);
     // A block of 4 KiB, the end of the file, and what was removed.
-    assert_eq!(figures.content, 4096 + (50_000 - 30_000 / 4096 * 4096) + 50_000, "{figures:?}");
+    assert_eq!(
+        figures.content,
+        4096 + (50_000 - 30_000 / 4096 * 4096) + 50_000,
+        "{figures:?}"
+    );
 }
 
 #[test]
@@ -251,7 +288,12 @@ fn a_change_without_a_mark_is_found_by_the_judge_and_by_a_full_compare() {
     let path = pair.root_here.join("file");
     let before = fs::metadata(&path).unwrap().modified().unwrap();
     fs::write(&path, [2; 10_000]).unwrap();
-    fs::File::options().write(true).open(&path).unwrap().set_modified(before).unwrap();
+    fs::File::options()
+        .write(true)
+        .open(&path)
+        .unwrap()
+        .set_modified(before)
+        .unwrap();
     create(&pair.here, "new").unwrap();
     let plan = pair.plan();
     quiet(&mut pair, plan);
@@ -270,19 +312,35 @@ fn holes_stay_holes() {
     let sparse = 64 << 20;
     let mut pair = apart(|pair| {
         create(&pair.here, "sparse").unwrap();
-        set(&pair.here, "sparse", Wish { size: Some(sparse), ..NOTHING }).unwrap();
+        set(
+            &pair.here,
+            "sparse",
+            Wish {
+                size: Some(sparse),
+                ..NOTHING
+            },
+        )
+        .unwrap();
         write(&pair.here, "sparse", 30 << 20, &[1; 100_000]).unwrap();
         put(&pair.here, "dense", &vec![5; 3 << 20]).unwrap();
     });
     let same = |pair: &Pair| {
         for name in ["sparse", "dense"] {
-            let blocks = [&pair.root_here, &pair.root_there].map(|root| fs::metadata(root.join(name)).unwrap().blocks());
+            let blocks = [&pair.root_here, &pair.root_there]
+                .map(|root| fs::metadata(root.join(name)).unwrap().blocks());
             assert_eq!(blocks[0], blocks[1], "{name}");
         }
     };
     pair.must_be_equal("first");
     same(&pair);
-    fallocate(&pair.here, "dense", libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE, 1 << 20, 1 << 20).unwrap();
+    fallocate(
+        &pair.here,
+        "dense",
+        libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
+        1 << 20,
+        1 << 20,
+    )
+    .unwrap();
     write(&pair.here, "sparse", 50 << 20, b"here").unwrap();
     let figures = heal(&mut pair);
     assert!(figures.content <= 4096, "{figures:?}");
@@ -296,15 +354,21 @@ fn where_nearly_all_differs_most_is_not_asked_for() {
     let (size, changed) = (160 * MIB, 120 * MIB);
     let mut pair = apart(|pair| {
         create(&pair.here, "dense").unwrap();
-        (0..size / MIB).for_each(|number| write(&pair.here, "dense", (number * MIB) as u64, &vec![1; MIB]).unwrap());
+        (0..size / MIB).for_each(|number| {
+            write(&pair.here, "dense", (number * MIB) as u64, &vec![1; MIB]).unwrap()
+        });
     });
-    (0..changed / MIB).for_each(|number| write(&pair.here, "dense", (number * MIB) as u64, &vec![2; MIB]).unwrap());
+    (0..changed / MIB).for_each(|number| {
+        write(&pair.here, "dense", (number * MIB) as u64, &vec![2; MIB]).unwrap()
+    });
     let punch = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
     for at in [50, 75, 118, 140] {
         fallocate(&pair.here, "dense", punch, (at * MIB) as u64, MIB as u64).unwrap();
     }
     // All of it is marked.
-    (changed / MIB..size / MIB).step_by(4).for_each(|number| write(&pair.here, "dense", (number * MIB) as u64, b"\x01").unwrap());
+    (changed / MIB..size / MIB)
+        .step_by(4)
+        .for_each(|number| write(&pair.here, "dense", (number * MIB) as u64, b"\x01").unwrap());
     let figures = heal(&mut pair);
     assert!(figures.content <= size as u64, "{figures:?}");
     assert!(figures.questions < 40, "{figures:?}");
@@ -323,7 +387,10 @@ fn a_file_that_is_immutable_only_there_is_healed() {
         let live = pair.there.objects.live(id).unwrap();
         let mut data = vec![0; 8];
         data[..4].copy_from_slice(&flags::LOCKING.to_ne_bytes());
-        pair.there.inode_flags(id, crate::sys::SET_FLAGS, data, |result| drop(result.unwrap()));
+        pair.there
+            .inode_flags(id, crate::sys::SET_FLAGS, data, |result| {
+                drop(result.unwrap())
+            });
         drop(live);
     }
     write(&pair.here, "dir/file", 5000, b"new").unwrap();
@@ -337,19 +404,29 @@ fn a_file_that_is_immutable_only_there_is_healed() {
 fn what_is_immutable_only_there_is_removed_beneath_an_application() {
     use crate::objects::flags;
     let mut pair = apart(|pair| {
-        ["dir", "dir/inner"].iter().for_each(|dir| mkdir(&pair.here, dir).unwrap());
+        ["dir", "dir/inner"]
+            .iter()
+            .for_each(|dir| mkdir(&pair.here, dir).unwrap());
         put(&pair.here, "dir/file", b"file").unwrap();
         put(&pair.here, "other", b"other").unwrap();
     });
     for plan in [None, Some(Plan::everything())] {
         for name in ["dir/file", "dir/inner"] {
             // Beneath the engine: nothing is marked.
-            let live = pair.there.objects.live(find(&pair.there, name).unwrap()).unwrap();
+            let live = pair
+                .there
+                .objects
+                .live(find(&pair.there, name).unwrap())
+                .unwrap();
             assert!(flags::set(&live, flags::LOCKING));
             pair.there.objects.close(live.id);
         }
         write(&pair.here, "other", 0, b"OTHER").unwrap();
-        let (plan, volume, step) = (plan.unwrap_or_else(|| pair.plan()), pair.here.clone(), Cell::new(0));
+        let (plan, volume, step) = (
+            plan.unwrap_or_else(|| pair.plan()),
+            pair.here.clone(),
+            Cell::new(0),
+        );
         let session = |id| volume.objects.table.look(id, |entry| entry.names_epoch);
         let dir = find(&volume, "dir").unwrap();
         let between = || {
@@ -391,7 +468,10 @@ fn what_is_created_where_another_acl_is_handed_down_is_looked_after() {
     };
     let figures = pair.session(plan, &between, None).unwrap();
     pair.part();
-    assert!(step.get() > 0 && figures.mismatches == 0 && !figures.kinds.contains_key(&kind::SYNC_NAMES), "{figures:?}");
+    assert!(
+        step.get() > 0 && figures.mismatches == 0 && !figures.kinds.contains_key(&kind::SYNC_NAMES),
+        "{figures:?}"
+    );
     pair.must_be_equal("after the session");
 }
 
@@ -417,7 +497,9 @@ fn a_rename_does_not_take_what_has_the_name_there() {
     use crate::objects::flags::LOCKING;
     let mut pair = apart(|pair| {
         put(&pair.here, "other", b"other").unwrap();
-        ["from", "to"].iter().for_each(|dir| mkdir(&pair.here, dir).unwrap());
+        ["from", "to"]
+            .iter()
+            .for_each(|dir| mkdir(&pair.here, dir).unwrap());
         put(&pair.here, "from/name", b"old").unwrap();
     });
     set_flags(&pair.there, "from", LOCKING).unwrap();
@@ -445,18 +527,37 @@ fn data_that_shifts_during_two_passes_over_a_file() {
         let mut pair = apart(|pair| {
             put(&pair.here, "a", &[1; 100]).unwrap();
             write(&pair.here, "a", 632 * BLOCK, &vec![2; 160_000]).unwrap();
-            ["b", "c"].iter().for_each(|name| link(&pair.here, "a", name).unwrap());
+            ["b", "c"]
+                .iter()
+                .for_each(|name| link(&pair.here, "a", name).unwrap());
         });
-        fallocate(&pair.here, "a", libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE, 632 * BLOCK, 8 * BLOCK).unwrap();
+        fallocate(
+            &pair.here,
+            "a",
+            libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
+            632 * BLOCK,
+            8 * BLOCK,
+        )
+        .unwrap();
         write(&pair.here, "a", 650 * BLOCK, &[3; 9000]).unwrap();
         let volume = pair.here.clone();
         let moment = Cell::new(0);
         let between = || match moment.replace(moment.get() + 1) == at {
-            true if shifts => fallocate(&volume, "a", libc::FALLOC_FL_COLLAPSE_RANGE, 24 * BLOCK, 5 * BLOCK).unwrap(),
+            true if shifts => fallocate(
+                &volume,
+                "a",
+                libc::FALLOC_FL_COLLAPSE_RANGE,
+                24 * BLOCK,
+                5 * BLOCK,
+            )
+            .unwrap(),
             true => write(&volume, "a", 645 * BLOCK, &[4; 5000]).unwrap(),
             false => {}
         };
-        let plan = Plan { hash: true, ..Plan::everything() };
+        let plan = Plan {
+            hash: true,
+            ..Plan::everything()
+        };
         pair.session(plan, &between, None).unwrap();
         pair.part();
         pair.must_be_equal(&format!("changed at moment {at}, shifted: {shifts}"));
@@ -470,12 +571,33 @@ fn a_file_that_is_cut_and_grows_while_it_is_sent() {
     const MIB: u64 = 1 << 20;
     let mut pair = apart(|pair| {
         create(&pair.here, "large").unwrap();
-        (0..24).for_each(|at| write(&pair.here, "large", at * MIB, &vec![at as u8 + 1; MIB as usize]).unwrap());
+        (0..24).for_each(|at| {
+            write(
+                &pair.here,
+                "large",
+                at * MIB,
+                &vec![at as u8 + 1; MIB as usize],
+            )
+            .unwrap()
+        });
     });
     let (volume, step) = (pair.here.clone(), Cell::new(0));
     let id = find(&volume, "large").unwrap();
-    let size = |mib: u64| set(&volume, "large", Wish { size: Some(mib * MIB), ..NOTHING }).unwrap();
-    let between = || match (step.get(), volume.cursors.get(id).unwrap_or_default().at / MIB) {
+    let size = |mib: u64| {
+        set(
+            &volume,
+            "large",
+            Wish {
+                size: Some(mib * MIB),
+                ..NOTHING
+            },
+        )
+        .unwrap()
+    };
+    let between = || match (
+        step.get(),
+        volume.cursors.get(id).unwrap_or_default().at / MIB,
+    ) {
         (0, 9) => {
             size(10);
             step.set(1);

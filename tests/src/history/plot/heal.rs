@@ -66,7 +66,11 @@ impl History {
     }
 
     /// Starts a primary and a secondary; whether the primary serves then.
-    fn start_both(&mut self, at_primary: Option<&[(&str, u64)]>, at_secondary: Option<&[(&str, u64)]>) -> bool {
+    fn start_both(
+        &mut self,
+        at_primary: Option<&[(&str, u64)]>,
+        at_secondary: Option<&[(&str, u64)]>,
+    ) -> bool {
         let chosen = self.choose();
         if chosen != self.lead {
             self.tell("the other node leads");
@@ -103,7 +107,10 @@ impl History {
                         return false;
                     }
                     // Its power was cut, be it right after everything was flushed, and the other one has everything: that one leads.
-                    assert!(self.nodes[lead].cut && before == Held::All, "the primary is refused: {words}");
+                    assert!(
+                        self.nodes[lead].cut && before == Held::All,
+                        "the primary is refused: {words}"
+                    );
                     self.nodes[other].held = Held::All;
                     self.nodes[lead].held = Held::Unknown;
                     self.nodes.iter_mut().for_each(Node::kill);
@@ -117,7 +124,11 @@ impl History {
                     return false;
                 }
                 None => {
-                    assert!(self.doomed[other], "the secondary died: {}", self.nodes[other].engine().stderr());
+                    assert!(
+                        self.doomed[other],
+                        "the secondary died: {}",
+                        self.nodes[other].engine().stderr()
+                    );
                     self.tell("the secondary died before the primary was ready");
                     self.nodes[other].kill();
                     self.nodes[other].held = Held::Unknown;
@@ -134,7 +145,10 @@ impl History {
             if !self.nodes[lead].is_up() || !self.nodes[other].is_up() {
                 return Some(false);
             }
-            let is = |n: usize, wanted: &str| last_state(&self.nodes[n]).is_some_and(|(state, data)| state == wanted && data == "uptodate");
+            let is = |n: usize, wanted: &str| {
+                last_state(&self.nodes[n])
+                    .is_some_and(|(state, data)| state == wanted && data == "uptodate")
+            };
             // In this order: what the primary said may be older than the secondary's start, not the other way round.
             (is(other, "SECOND") && is(lead, "PRIM")).then_some(true)
         });
@@ -145,10 +159,15 @@ impl History {
         for node in &self.nodes {
             let said = node.engine.as_ref().map(|engine| engine.said_since(0));
             // It would be tried again and get there all the same.
-            assert!(!format!("{said:?}").contains("makes no sense"), "a session ended by a fault of the protocol: {said:?}");
+            assert!(
+                !format!("{said:?}").contains("makes no sense"),
+                "a session ended by a fault of the protocol: {said:?}"
+            );
         }
         if outcome {
-            self.nodes.iter_mut().for_each(|node| (node.held, node.cut) = (Held::All, false));
+            self.nodes
+                .iter_mut()
+                .for_each(|node| (node.held, node.cut) = (Held::All, false));
             self.resigned = [false; 2];
             self.synced = true;
         }
@@ -171,11 +190,15 @@ fn wait_started_beside(nodes: &mut [Node; 2], lead: usize) -> Option<Started> {
     let other = 1 - lead;
     let settled = wait_for(PATIENCE, || {
         let ready = nodes[lead].engine().said_since(0).contains(&Said::Ready);
-        (ready || !nodes[lead].is_up() || !nodes[other].is_up()).then_some(ready || !nodes[lead].is_up())
+        (ready || !nodes[lead].is_up() || !nodes[other].is_up())
+            .then_some(ready || !nodes[lead].is_up())
     });
     match settled {
         Some(true) => Some(nodes[lead].wait_started()),
         Some(false) => None,
-        None => panic!("the primary is not ready: {}", nodes[lead].engine().stderr()),
+        None => panic!(
+            "the primary is not ready: {}",
+            nodes[lead].engine().stderr()
+        ),
     }
 }

@@ -72,7 +72,13 @@ impl Primary {
     pub fn report(&self, report: Report) -> Report {
         let holding = (self.mode == Mode::Holding).then(|| self.lost.clone());
         let alone = report.serving && self.alone();
-        Report { alone, holding, ending: self.ending, reason: self.lost.clone(), ..report }
+        Report {
+            alone,
+            holding,
+            ending: self.ending,
+            reason: self.lost.clone(),
+            ..report
+        }
     }
 
     /// Another history goes on.
@@ -91,7 +97,11 @@ impl Primary {
 
 impl World {
     pub(in crate::sim) fn primary(&mut self, node: usize) -> Option<&mut Primary> {
-        match self.hosts[node].engine.as_mut().map(|engine| &mut engine.part) {
+        match self.hosts[node]
+            .engine
+            .as_mut()
+            .map(|engine| &mut engine.part)
+        {
             Some(Part::Primary(primary)) => Some(primary),
             _ => None,
         }
@@ -99,12 +109,16 @@ impl World {
 
     pub(super) fn submit(&mut self, node: usize, op: u32, fsync: bool) {
         let ahead = self.config.ahead && !fsync;
-        let Some(primary) = self.primary(node) else { return };
+        let Some(primary) = self.primary(node) else {
+            return;
+        };
         let mode = primary.mode;
         let ahead = ahead && matches!(mode, Mode::Closing | Mode::Mirror | Mode::Holding);
         primary.unflushed.extend(ahead.then_some(op));
         match mode {
-            Mode::Closing | Mode::Mirror | Mode::Holding | Mode::Refused => primary.pending.push(Pending { op, fsync, ahead }),
+            Mode::Closing | Mode::Mirror | Mode::Holding | Mode::Refused => {
+                primary.pending.push(Pending { op, fsync, ahead })
+            }
             Mode::Alone | Mode::Syncing => {}
         }
         match mode {
@@ -121,8 +135,14 @@ impl World {
 
     /// What was answered ahead before operation `before` must be in the history that wins from now on.
     pub(super) fn promise(&mut self, node: usize, before: u32) {
-        let Some(primary) = self.primary(node) else { return };
-        for op in primary.unflushed.extract_if(.., |op| *op < before).collect::<Vec<_>>() {
+        let Some(primary) = self.primary(node) else {
+            return;
+        };
+        for op in primary
+            .unflushed
+            .extract_if(.., |op| *op < before)
+            .collect::<Vec<_>>()
+        {
             self.acknowledge(node, op, false);
         }
     }
@@ -130,8 +150,13 @@ impl World {
     pub(super) fn primary_tick(&mut self, node: usize, now: Moment) {
         let profile = self.config.policy.profile;
         self.engine_asks(node, AskEvent::Tick);
-        let Some(primary) = self.primary(node) else { return };
-        let held = primary.ask.as_ref().is_some_and(|ask| now.saturating_sub(ask.since()) >= profile.hold);
+        let Some(primary) = self.primary(node) else {
+            return;
+        };
+        let held = primary
+            .ask
+            .as_ref()
+            .is_some_and(|ask| now.saturating_sub(ask.since()) >= profile.hold);
         if held && primary.ending.is_none() {
             primary.ending = Some(Cause::Unanswered);
             self.tell(node);
@@ -143,8 +168,12 @@ impl World {
     fn connect(&mut self, node: usize, now: Moment) {
         let (resend, network) = (self.config.policy.profile.resend, self.best_network());
         let session = self.sessions + 1;
-        let Some(primary) = self.primary(node) else { return };
-        let due = primary.connected_at.is_none_or(|at| now.saturating_sub(at) >= resend);
+        let Some(primary) = self.primary(node) else {
+            return;
+        };
+        let due = primary
+            .connected_at
+            .is_none_or(|at| now.saturating_sub(at) >= resend);
         if primary.mode == Mode::Alone && !primary.sealing && due {
             (primary.connecting, primary.connected_at) = (session, Some(now));
             self.sessions = session;
@@ -154,15 +183,22 @@ impl World {
 
     pub(super) fn hear_accept(&mut self, node: usize, session: u32) {
         let replica = self.hosts[node].disk.replica.clone();
-        let fits = self
-            .primary(node)
-            .is_some_and(|primary| primary.mode == Mode::Alone && !primary.sealing && std::mem::take(&mut primary.connecting) == session);
+        let fits = self.primary(node).is_some_and(|primary| {
+            primary.mode == Mode::Alone
+                && !primary.sealing
+                && std::mem::take(&mut primary.connecting) == session
+        });
         if !fits {
             return;
         }
         self.with_engine(node, |engine| engine.open(session));
         self.hosts[node].disk.session = session;
-        let party = Candidate { node: World::node_id(node), replica, willing: true, serving: true };
+        let party = Candidate {
+            node: World::node_id(node),
+            replica,
+            willing: true,
+            serving: true,
+        };
         self.mode(node, Mode::Syncing);
         self.say(node, Frame::Begin(Rc::new(party)));
         self.tell(node);
@@ -176,7 +212,9 @@ impl World {
 
     pub(super) fn primary_hears(&mut self, node: usize, frame: Frame) {
         let has = self.hosts[node].disk.data.has;
-        let Some(primary) = self.primary(node) else { return };
+        let Some(primary) = self.primary(node) else {
+            return;
+        };
         match (frame, primary.mode) {
             (Frame::Torn, Mode::Syncing) => self.say(node, Frame::Copy(has)),
             (Frame::Copied, Mode::Syncing) => self.close_in(node),
@@ -187,7 +225,11 @@ impl World {
             (Frame::Acked(op), Mode::Closing | Mode::Mirror) => {
                 if let Some(at) = primary.pending.iter().position(|pending| pending.op == op) {
                     let Pending { op, fsync, ahead } = primary.pending.remove(at);
-                    if !ahead && self.engine(node).is_some_and(|engine| engine.accepts && !engine.errors) {
+                    if !ahead
+                        && self
+                            .engine(node)
+                            .is_some_and(|engine| engine.accepts && !engine.errors)
+                    {
                         self.acknowledge(node, op, fsync);
                     }
                 }
@@ -213,10 +255,14 @@ impl World {
 
     /// The secondary is gone.
     pub(super) fn lose(&mut self, node: usize, why: &str) {
-        let session = self.engine(node).map_or(0, |engine| std::mem::take(&mut engine.session));
+        let session = self
+            .engine(node)
+            .map_or(0, |engine| std::mem::take(&mut engine.session));
         let network = self.best_network();
         self.send(node, 1 - node, network, Body::Closed { session });
-        let Some(primary) = self.primary(node) else { return };
+        let Some(primary) = self.primary(node) else {
+            return;
+        };
         primary.leaving = false;
         primary.lost = why.into();
         match primary.mode {
@@ -227,7 +273,9 @@ impl World {
             Mode::Closing | Mode::Mirror => {
                 primary.mode = Mode::Holding;
                 self.tell(node);
-                self.log.detail(self.now, name(node), || format!("loses the secondary ({why}) and holds replies"));
+                self.log.detail(self.now, name(node), || {
+                    format!("loses the secondary ({why}) and holds replies")
+                });
                 self.hold(node);
             }
             _ => {}
@@ -241,10 +289,25 @@ impl World {
             return;
         }
         let host = &self.hosts[node];
-        let from = Candidate { node: World::node_id(node), replica: host.disk.replica.clone(), willing: true, serving: true };
-        let (kind, profile, now) = (self.config.policy.kind, self.config.policy.profile, host.clock.moment(self.now));
+        let from = Candidate {
+            node: World::node_id(node),
+            replica: host.disk.replica.clone(),
+            willing: true,
+            serving: true,
+        };
+        let (kind, profile, now) = (
+            self.config.policy.kind,
+            self.config.policy.profile,
+            host.clock.moment(self.now),
+        );
         if let Some(primary) = self.primary(node) {
-            primary.ask = Some(LeadRequest::new(kind, profile, PeerQuestion { from, next }, now, false));
+            primary.ask = Some(LeadRequest::new(
+                kind,
+                profile,
+                PeerQuestion { from, next },
+                now,
+                false,
+            ));
         }
         self.tell(node);
         if self.bad.acks_before_grant {
@@ -255,14 +318,18 @@ impl World {
 
     pub(super) fn engine_asks(&mut self, node: usize, event: AskEvent) {
         let now = self.hosts[node].clock.moment(self.now);
-        let Some(primary) = self.primary(node) else { return };
+        let Some(primary) = self.primary(node) else {
+            return;
+        };
         let Some(ask) = &mut primary.ask else { return };
         let (send, verdict) = ask.step(now, event);
         let next = ask.next();
         match verdict {
             Some(LeadDecision::Granted { by, superseded }) => {
                 primary.ask = None;
-                self.log.detail(self.now, name(node), || format!("may go on alone, by {by:?}"));
+                self.log.detail(self.now, name(node), || {
+                    format!("may go on alone, by {by:?}")
+                });
                 self.goes_on(node, next, &superseded);
             }
             Some(LeadDecision::Refused { reason }) => {
@@ -292,9 +359,13 @@ impl World {
     }
 
     fn release(&mut self, node: usize) {
-        let Some(engine) = self.engine(node) else { return };
+        let Some(engine) = self.engine(node) else {
+            return;
+        };
         let answers = engine.accepts && !engine.errors;
-        let held = self.primary(node).map_or_else(Vec::new, |primary| std::mem::take(&mut primary.pending));
+        let held = self
+            .primary(node)
+            .map_or_else(Vec::new, |primary| std::mem::take(&mut primary.pending));
         for Pending { op, fsync, .. } in held.into_iter().filter(|held| answers && !held.ahead) {
             self.acknowledge(node, op, fsync);
         }
@@ -312,7 +383,9 @@ impl World {
 
     /// Ends when nothing is in flight: in sync together with the secondary, else alone.
     fn try_seal(&mut self, node: usize) {
-        let Some(primary) = self.primary(node) else { return };
+        let Some(primary) = self.primary(node) else {
+            return;
+        };
         if !primary.sealing || primary.leaving || !primary.pending.is_empty() {
             return;
         }

@@ -17,18 +17,36 @@ pub(in crate::sim) struct Secondary {
 
 impl Secondary {
     pub fn new(keeps: bool) -> Secondary {
-        Secondary { in_sync: false, keeps, refuses: false, left: false }
+        Secondary {
+            in_sync: false,
+            keeps,
+            refuses: false,
+            left: false,
+        }
     }
 
     pub fn report(&self, report: Report) -> Report {
-        let reason = if self.refuses { "the primary's data is another history" } else { "" };
-        Report { refused: self.refuses, left: self.left, reason: reason.into(), ..report }
+        let reason = if self.refuses {
+            "the primary's data is another history"
+        } else {
+            ""
+        };
+        Report {
+            refused: self.refuses,
+            left: self.left,
+            reason: reason.into(),
+            ..report
+        }
     }
 }
 
 impl World {
     fn secondary(&mut self, node: usize) -> Option<&mut Secondary> {
-        match self.hosts[node].engine.as_mut().map(|engine| &mut engine.part) {
+        match self.hosts[node]
+            .engine
+            .as_mut()
+            .map(|engine| &mut engine.part)
+        {
             Some(Part::Secondary(secondary)) => Some(secondary),
             _ => None,
         }
@@ -41,7 +59,9 @@ impl World {
     }
 
     pub(super) fn hear_connect(&mut self, node: usize, session: u32) {
-        let Some(engine) = self.engine(node) else { return };
+        let Some(engine) = self.engine(node) else {
+            return;
+        };
         if engine.follows() && engine.session == 0 {
             engine.open(session);
             let network = self.best_network();
@@ -74,7 +94,9 @@ impl World {
 
     /// Whether what is here may be overwritten; it is torn from here until it has everything.
     fn admit(&mut self, node: usize, theirs: &Replica) {
-        let keeps = self.secondary(node).is_some_and(|secondary| secondary.keeps);
+        let keeps = self
+            .secondary(node)
+            .is_some_and(|secondary| secondary.keeps);
         let fits = match relation(&self.hosts[node].disk.replica, theirs) {
             Relation::Behind | Relation::Same | Relation::Empty => true,
             Relation::Parted { .. } => keeps,
@@ -87,8 +109,13 @@ impl World {
         if !self.bad.follows_unrecorded && !self.record(node, Replica::follow) {
             return;
         }
-        self.hosts[node].disk.session = self.hosts[node].engine.as_ref().map_or(0, |engine| engine.session);
-        self.with_secondary(node, |secondary| (secondary.refuses, secondary.left) = (false, false));
+        self.hosts[node].disk.session = self.hosts[node]
+            .engine
+            .as_ref()
+            .map_or(0, |engine| engine.session);
+        self.with_secondary(node, |secondary| {
+            (secondary.refuses, secondary.left) = (false, false)
+        });
         self.tell(node);
         let theirs = self.hosts[1 - node].disk.data.has;
         let old = self.hosts[node].disk.data.has;

@@ -72,7 +72,14 @@ struct Proof<'a> {
 impl Proof<'_> {
     /// The module serves on `a`, with an empty database.
     fn begin<'a>(lab: &std::sync::Arc<Lab>, product: &'a Product) -> Proof<'a> {
-        Proof::with(lab, product, Setup { witness: true, ..Setup::default() })
+        Proof::with(
+            lab,
+            product,
+            Setup {
+                witness: true,
+                ..Setup::default()
+            },
+        )
     }
 
     fn with<'a>(lab: &std::sync::Arc<Lab>, product: &'a Product, setup: Setup) -> Proof<'a> {
@@ -80,7 +87,15 @@ impl Proof<'_> {
         let mut site = Site::for_template(lab, setup, dirs.clone(), Box::new(product.on_boot));
         for node in &site.nodes {
             for dir in &dirs {
-                node.host.run(["install", "-d", "-m", "700", "-o", product.user, dir.to_str().expect("a plain name")]);
+                node.host.run([
+                    "install",
+                    "-d",
+                    "-m",
+                    "700",
+                    "-o",
+                    product.user,
+                    dir.to_str().expect("a plain name"),
+                ]);
             }
         }
         (product.initialise)(&site.nodes[0].host, &dirs);
@@ -89,7 +104,11 @@ impl Proof<'_> {
         let mut settings = vec![format!("address={address}/24"), "unit=none".to_owned()];
         settings.extend((product.settings)(&dirs));
         site.make(product.template, &settings);
-        let proof = Proof { site, product, address };
+        let proof = Proof {
+            site,
+            product,
+            address,
+        };
         proof.until_served();
         proof
     }
@@ -101,32 +120,53 @@ impl Proof<'_> {
 
     fn try_sql_at(&self, address: Ipv4Addr, statements: &str, limit: Duration) -> Option<String> {
         let mut shell = (self.product.shell)(&self.site.hub, address);
-        let mut child = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("run a shell");
+        let mut child = shell
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("run a shell");
         // A shell that cannot connect reads nothing.
-        let _ = child.stdin.take().expect("stdin is piped").write_all(statements.as_bytes());
+        let _ = child
+            .stdin
+            .take()
+            .expect("stdin is piped")
+            .write_all(statements.as_bytes());
         if wait_for(limit, || child.try_wait().expect("wait for a shell")).is_none() {
             let _ = child.kill();
         }
         let output = child.wait_with_output().expect("read what a shell says");
-        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+        output
+            .status
+            .success()
+            .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
     fn sql(&self, statements: &str) -> String {
-        self.try_sql(statements, ROUND).unwrap_or_else(|| panic!("refused: {statements}"))
+        self.try_sql(statements, ROUND)
+            .unwrap_or_else(|| panic!("refused: {statements}"))
     }
 
     /// From now until the database answers.
     fn until_served(&self) -> Duration {
         let begin = Instant::now();
         let served = wait_for(SOON, || self.try_sql(self.product.alive, GLANCE));
-        assert!(served.is_some(), "nobody serves: {:#}, {:#}", self.site.nodes[0].shown(), self.site.nodes[1].shown());
+        assert!(
+            served.is_some(),
+            "nobody serves: {:#}, {:#}",
+            self.site.nodes[0].shown(),
+            self.site.nodes[1].shown()
+        );
         begin.elapsed()
     }
 
     /// Clients at a new table.
     fn start_clients(&self) -> Clients {
         self.sql(&format!("{}{TABLE}", self.product.anew));
-        Clients::start(CLIENTS, || (self.product.shell)(&self.site.hub, self.address), self.product.echo)
+        Clients::start(
+            CLIENTS,
+            || (self.product.shell)(&self.site.hub, self.address),
+            self.product.echo,
+        )
     }
 
     /// The same, after a random number of transactions.
@@ -137,7 +177,11 @@ impl Proof<'_> {
     }
 
     fn must_hold(&self, acknowledged: &[u32]) {
-        let silent = if self.product.template == "firebird" { "SET HEADING OFF;\n" } else { "" };
+        let silent = if self.product.template == "firebird" {
+            "SET HEADING OFF;\n"
+        } else {
+            ""
+        };
         must_hold(&self.sql(&format!("{silent}{COUNT}")), acknowledged);
     }
 
@@ -158,7 +202,12 @@ impl Proof<'_> {
             self.sql(heavy);
         }
         let outage = self.host_dies(leader, clients);
-        eprintln!("{}: served again after {:.2} s, heavy: {}", self.product.template, outage.as_secs_f64(), heavy.is_some());
+        eprintln!(
+            "{}: served again after {:.2} s, heavy: {}",
+            self.product.template,
+            outage.as_secs_f64(),
+            heavy.is_some()
+        );
         self.site.power_on(leader);
         self.site.wait_roles(1 - leader);
         outage
@@ -169,7 +218,11 @@ impl Proof<'_> {
         self.site.nodes[leader].operate(["swap", MODULE, "--no-wait"]);
         let acknowledged = clients.after_loss();
         let outage = self.until_served();
-        eprintln!("{}: swapped, served again after {:.2} s", self.product.template, outage.as_secs_f64());
+        eprintln!(
+            "{}: swapped, served again after {:.2} s",
+            self.product.template,
+            outage.as_secs_f64()
+        );
         self.must_hold(&acknowledged);
         self.site.wait_roles(1 - leader);
     }
@@ -182,12 +235,20 @@ impl Proof<'_> {
         self.site.stop_everywhere();
         // What was allocated and never written is a hole to the kernel until somebody reads it, and a server reads its log when it
         // starts.
-        self.site.must_be_equal_but(self.product.excluded, &Ignore { holes: true, ..Ignore::default() });
+        self.site.must_be_equal_but(
+            self.product.excluded,
+            &Ignore {
+                holes: true,
+                ..Ignore::default()
+            },
+        );
     }
 }
 
 fn prove(name: &'static str, product: Product) {
-    let rounds: u32 = std::env::var("UNDERSTUDY_ROUNDS").map_or(1, |text| text.parse().expect("UNDERSTUDY_ROUNDS is a number"));
+    let rounds: u32 = std::env::var("UNDERSTUDY_ROUNDS").map_or(1, |text| {
+        text.parse().expect("UNDERSTUDY_ROUNDS is a number")
+    });
     scenario(name, ROUND * (rounds + 1), move |lab| {
         let mut proof = Proof::begin(lab, &product);
         let mut rng = Rng::new(seed(name));

@@ -19,20 +19,38 @@ pub fn postgresql() -> Product {
             let words = "-c listen_addresses=* -c unix_socket_directories=/run -c shared_buffers=64MB -c max_wal_size=2GB";
             // To try others by hand; the last one counts.
             let more = std::env::var("UNDERSTUDY_OPTIONS").unwrap_or_default();
-            vec![format!("data_directory={}", dirs[0].display()), format!("options={words} {more}")]
+            vec![
+                format!("data_directory={}", dirs[0].display()),
+                format!("options={words} {more}"),
+            ]
         },
         initialise: |host, dirs| {
             let initdb = postgresql_program("initdb");
             let place = dirs[0].display().to_string();
             let user = || ["setpriv"].into_iter().chain(AS_POSTGRES);
-            host.run(user().chain([initdb.as_str(), "-D", &place, "--data-checksums", "-A", "trust", "--no-instructions"]));
+            host.run(user().chain([
+                initdb.as_str(),
+                "-D",
+                &place,
+                "--data-checksums",
+                "-A",
+                "trust",
+                "--no-instructions",
+            ]));
             let rules = host.view(&dirs[0].join("pg_hba.conf"));
-            fs::write(&rules, fs::read_to_string(&rules).expect("read a file") + "host all all 10.77.0.0/16 trust\n")
-                .expect("write a file");
+            fs::write(
+                &rules,
+                fs::read_to_string(&rules).expect("read a file")
+                    + "host all all 10.77.0.0/16 trust\n",
+            )
+            .expect("write a file");
         },
         shell: |host, address| {
             let mut shell = host.command("psql");
-            shell.args(PSQL).args(["-U", "postgres", "-d", "postgres", "-h"]).arg(address.to_string());
+            shell
+                .args(PSQL)
+                .args(["-U", "postgres", "-d", "postgres", "-h"])
+                .arg(address.to_string());
             shell.env("PGCONNECT_TIMEOUT", "2").stderr(Stdio::null());
             shell
         },
@@ -42,13 +60,33 @@ pub fn postgresql() -> Product {
         examine: |host, address| {
             let examine = postgresql_program("pg_amcheck");
             let address = address.to_string();
-            host.run([&examine, "-h", &address, "-U", "postgres", "--all", "--install-missing", "--heapallindexed"].map(|word: &str| word));
+            host.run(
+                [
+                    &examine,
+                    "-h",
+                    &address,
+                    "-U",
+                    "postgres",
+                    "--all",
+                    "--install-missing",
+                    "--heapallindexed",
+                ]
+                .map(|word: &str| word),
+            );
         },
         heavy: Some(
             "DROP TABLE IF EXISTS heavy; CREATE TABLE heavy AS SELECT n, repeat(md5(n::text), 32) AS filler FROM generate_series(1, 1000000) n;",
         ),
         since: Some("SELECT pg_postmaster_start_time();"),
-        excluded: &["postmaster.pid", "pg_stat_tmp/", "base/pgsql_tmp/", "pg_dynshmem/", "pg_notify/", "pg_serial/", "pg_snapshots/"],
+        excluded: &[
+            "postmaster.pid",
+            "pg_stat_tmp/",
+            "base/pgsql_tmp/",
+            "pg_dynshmem/",
+            "pg_notify/",
+            "pg_serial/",
+            "pg_snapshots/",
+        ],
     }
 }
 
@@ -59,30 +97,59 @@ pub fn mariadb() -> Product {
         directories: |lab| vec![lab.join("db")],
         on_boot: fresh_run,
         settings: |dirs| {
-            let words =
-                "--bind-address=0.0.0.0 --tmpdir=/run --innodb-buffer-pool-size=64M --innodb-log-file-size=256M --log-error=/run/error.log";
-            vec![format!("data_directory={}", dirs[0].display()), "socket=/run/mysqld.sock".to_owned(), format!("options={words}")]
+            let words = "--bind-address=0.0.0.0 --tmpdir=/run --innodb-buffer-pool-size=64M --innodb-log-file-size=256M --log-error=/run/error.log";
+            vec![
+                format!("data_directory={}", dirs[0].display()),
+                "socket=/run/mysqld.sock".to_owned(),
+                format!("options={words}"),
+            ]
         },
         initialise: |host, dirs| {
             let place = format!("--datadir={}", dirs[0].display());
-            host.run(["env", "TMPDIR=/run", "mariadb-install-db"].into_iter().chain(MARIADB_INSTALL).chain([place.as_str()]));
+            host.run(
+                ["env", "TMPDIR=/run", "mariadb-install-db"]
+                    .into_iter()
+                    .chain(MARIADB_INSTALL)
+                    .chain([place.as_str()]),
+            );
             let grant = "FLUSH PRIVILEGES;\nCREATE DATABASE work;\nCREATE USER 'clients'@'%';\nGRANT ALL ON *.* TO 'clients'@'%';";
-            let words = format!("echo \"{grant}\" | mariadbd --no-defaults --user=mysql --bootstrap --tmpdir=/run {place} 2>&1");
+            let words = format!(
+                "echo \"{grant}\" | mariadbd --no-defaults --user=mysql --bootstrap --tmpdir=/run {place} 2>&1"
+            );
             host.run(["sh", "-c", &words]);
         },
         shell: |host, address| {
             let mut shell = host.command("mariadb");
-            shell.args(MARIADB).args(["--user=clients", "--connect-timeout=2"]);
-            shell.arg(format!("--host={address}")).arg("work").stderr(Stdio::null());
+            shell
+                .args(MARIADB)
+                .args(["--user=clients", "--connect-timeout=2"]);
+            shell
+                .arg(format!("--host={address}"))
+                .arg("work")
+                .stderr(Stdio::null());
             shell
         },
         echo: |n| format!("SELECT {n};"),
         alive: "SELECT 1;",
         anew: "DROP TABLE IF EXISTS ledger;",
         examine: |host, address| {
-            let words = ["mariadb-check", "--no-defaults", "--user=clients", "--extended", "--all-databases"];
-            let told = host.run(words.into_iter().map(str::to_owned).chain([format!("--host={address}")]));
-            assert!(told.lines().all(|line| line.trim_end().ends_with("OK")), "{told}");
+            let words = [
+                "mariadb-check",
+                "--no-defaults",
+                "--user=clients",
+                "--extended",
+                "--all-databases",
+            ];
+            let told = host.run(
+                words
+                    .into_iter()
+                    .map(str::to_owned)
+                    .chain([format!("--host={address}")]),
+            );
+            assert!(
+                told.lines().all(|line| line.trim_end().ends_with("OK")),
+                "{told}"
+            );
         },
         heavy: Some(
             "DROP TABLE IF EXISTS heavy; CREATE TABLE heavy ENGINE=InnoDB AS SELECT seq, REPEAT(MD5(seq), 32) AS filler FROM seq_1_to_1000000;",
@@ -97,12 +164,19 @@ pub fn firebird() -> Product {
     Product {
         template: "firebird",
         user: "firebird",
-        directories: |_| ["data", "system"].map(|name| Path::new(FIREBIRD).join(name)).to_vec(),
+        directories: |_| {
+            ["data", "system"]
+                .map(|name| Path::new(FIREBIRD).join(name))
+                .to_vec()
+        },
         on_boot: firebird_boot,
         settings: |_| vec![format!("databases={SHOP}")],
         initialise: |host, dirs| {
-            fs::copy(Path::new(FIREBIRD).join("system/security3.fdb"), host.view(&dirs[1].join("security3.fdb")))
-                .expect("copy the users: run tests/setup");
+            fs::copy(
+                Path::new(FIREBIRD).join("system/security3.fdb"),
+                host.view(&dirs[1].join("security3.fdb")),
+            )
+            .expect("copy the users: run tests/setup");
             // The user and the database are made through the files: no server is needed for it.
             let words = format!(
                 "set -e; printf \"CREATE OR ALTER USER sysdba PASSWORD 'secret';\\n\" | isql-fb -q -user sysdba {}/security3.fdb; \
@@ -113,16 +187,28 @@ pub fn firebird() -> Product {
         },
         shell: |host, address| {
             let mut shell = host.command("isql-fb");
-            shell.args(["-q", "-bail", "-user", "sysdba", "-password", "secret"]).arg(format!("{address}:{SHOP}")).stderr(Stdio::null());
+            shell
+                .args(["-q", "-bail", "-user", "sysdba", "-password", "secret"])
+                .arg(format!("{address}:{SHOP}"))
+                .stderr(Stdio::null());
             shell
         },
         echo: |n| format!("COMMIT;\nSET HEADING OFF;\nSELECT {n} FROM RDB$DATABASE;"),
         alive: "SELECT 1 FROM RDB$DATABASE;",
         anew: "SET HEADING OFF;\nRE",
         examine: |host, address| {
-            let words = ["fbsvcmgr", &format!("{address}:service_mgr"), "-user", "sysdba", "-password", "secret"];
+            let words = [
+                "fbsvcmgr",
+                &format!("{address}:service_mgr"),
+                "-user",
+                "sysdba",
+                "-password",
+                "secret",
+            ];
             let told = host.run(words.into_iter().chain(["action_validate", "dbname", SHOP]));
-            let fine = told.contains("Validation finished") && !told.contains("rror") && told.contains("is ok");
+            let fine = told.contains("Validation finished")
+                && !told.contains("rror")
+                && told.contains("is ok");
             assert!(fine, "{told}");
         },
         heavy: None,
@@ -144,17 +230,37 @@ fn firebird_boot(host: &Host) {
     fresh_run(host);
     let own = host.dir.join("etc");
     if !own.exists() {
-        host.run([Path::new("cp"), Path::new("-a"), Path::new("/etc/firebird"), &own]);
+        host.run([
+            Path::new("cp"),
+            Path::new("-a"),
+            Path::new("/etc/firebird"),
+            &own,
+        ]);
         let words = format!(
             "sed -i 's/^RemoteBindAddress/#&/' {0}/3.0/firebird.conf; printf 'ISC_USER=sysdba\\nISC_PASSWORD=secret\\n' > {0}/3.0/SYSDBA.password",
             own.display()
         );
         host.run(["sh", "-c", &words]);
     }
-    host.run([Path::new("mount"), Path::new("--bind"), &own, Path::new("/etc/firebird")]);
+    host.run([
+        Path::new("mount"),
+        Path::new("--bind"),
+        &own,
+        Path::new("/etc/firebird"),
+    ]);
     // Locks, which are nothing to replicate.
     host.run(["mount", "-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/tmp"]);
-    host.run(["install", "-d", "-o", "firebird", "-g", "firebird", "-m", "770", "/tmp/firebird"]);
+    host.run([
+        "install",
+        "-d",
+        "-o",
+        "firebird",
+        "-g",
+        "firebird",
+        "-m",
+        "770",
+        "/tmp/firebird",
+    ]);
 }
 
 /// A shell of that product on that host, which speaks to that address.

@@ -25,7 +25,8 @@ fn lost_transactions_can_be_read_from_a_server_of_their_own() {
         site.nodes[0].wait_phase("Alone", SOON);
         site.nodes[1].wait_phase("Alone", SOON);
         for (which, place) in [(1, "a"), (2, "b")] {
-            let words = format!("INSERT INTO orders SELECT '{place}', n FROM generate_series(1, 3000) n;");
+            let words =
+                format!("INSERT INTO orders SELECT '{place}', n FROM generate_series(1, 3000) n;");
             let done = wait_for(SOON, || proof.try_sql_at(site.address(which), &words, SOON));
             assert!(done.is_some(), "{place} does not serve alone");
         }
@@ -33,10 +34,15 @@ fn lost_transactions_can_be_read_from_a_server_of_their_own() {
         site.wait_roles(0);
         let count = "SELECT string_agg(place || count, ' ' ORDER BY place) FROM (SELECT place, count(*) FROM orders GROUP BY place) c;";
         // Not by the virtual address: the hub may still take it for the other one's.
-        let ask = |words: &str| proof.try_sql_at(site.address(1), words, SOON).expect("a serves");
+        let ask = |words: &str| {
+            proof
+                .try_sql_at(site.address(1), words, SOON)
+                .expect("a serves")
+        };
         assert_eq!(ask(count).trim(), "a3000 common5000");
 
-        let keeps = |shown: &Value| shown["kept"][0]["node"] == "b" && shown["kept"][0]["whole"] == true;
+        let keeps =
+            |shown: &Value| shown["kept"][0]["node"] == "b" && shown["kept"][0]["whole"] == true;
         let kept = site.nodes[0].wait("showing what is kept on b", SOON, keeps);
         let id = kept["kept"][0]["id"].as_str().expect("a name").to_owned();
         // The copy has moved on since: what is kept is of one moment all the same.
@@ -45,8 +51,29 @@ fn lost_transactions_can_be_read_from_a_server_of_their_own() {
         let (server, control) = (postgresql_program("pg_ctl"), &site.nodes[1].host);
         let user = || ["setpriv"].into_iter().chain(AS_POSTGRES);
         let options = "-c listen_addresses= -c unix_socket_directories=/run/lost";
-        control.run(user().chain([server.as_str(), "-D", "/run/lost", "-w", "-l", "/run/lost/log", "-o", options, "start"]));
-        let told = control.run(["psql", "-X", "-A", "-t", "-U", "postgres", "-h", "/run/lost", "-c", count]);
+        control.run(user().chain([
+            server.as_str(),
+            "-D",
+            "/run/lost",
+            "-w",
+            "-l",
+            "/run/lost/log",
+            "-o",
+            options,
+            "start",
+        ]));
+        let told = control.run([
+            "psql",
+            "-X",
+            "-A",
+            "-t",
+            "-U",
+            "postgres",
+            "-h",
+            "/run/lost",
+            "-c",
+            count,
+        ]);
         assert_eq!(told.trim(), "b3000 common5000");
         control.run(user().chain([server.as_str(), "-D", "/run/lost", "-w", "stop"]));
         proof.end(0);

@@ -29,20 +29,31 @@ $b poweroff -f
 "#;
 
 /// A clock with a fixed frequency and no check of the timer: on a busy host a guest calibrates wrongly, or panics.
-const LINE: &str =
-    "console=ttyS0 quiet panic=-1 tsc=unstable clocksource=acpi_pm no_timer_check mitigations=off random.trust_cpu=on cryptomgr.notests";
+const LINE: &str = "console=ttyS0 quiet panic=-1 tsc=unstable clocksource=acpi_pm no_timer_check mitigations=off random.trust_cpu=on cryptomgr.notests";
 
 pub fn run<S: AsRef<OsStr>>(program: &str, words: impl IntoIterator<Item = S>) -> String {
-    let output = Command::new(program).args(words).output().unwrap_or_else(|why| panic!("run {program}: {why}"));
+    let output = Command::new(program)
+        .args(words)
+        .output()
+        .unwrap_or_else(|why| panic!("run {program}: {why}"));
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(output.status.success(), "{program}: {text}{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{program}: {text}{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     text
 }
 
 /// Kernel and archive, which are no part of the disk: both hosts have them, as they have QEMU.
 pub fn firmware(dir: &Path) -> [PathBuf; 2] {
     let programs = [("qemu-ga", PathBuf::from("/usr/sbin/qemu-ga"))];
-    let content = Content { then: THEN, modules: &["modules", "button"], programs: &programs, key: None };
+    let content = Content {
+        then: THEN,
+        modules: &["modules", "button"],
+        programs: &programs,
+        key: None,
+    };
     [initrd::kernel(), initrd::pack(dir, &content)]
 }
 
@@ -57,8 +68,14 @@ pub struct Guest<'a> {
 
 /// QEMU's words, one a line.
 pub fn arguments(guest: &Guest<'_>, cache: &str) -> String {
-    let [kernel, initrd] = guest.firmware.each_ref().map(|path| path.display().to_string());
-    let drive = format!("file={},format=raw,if=none,id=disk,cache={cache}", guest.image.display());
+    let [kernel, initrd] = guest
+        .firmware
+        .each_ref()
+        .map(|path| path.display().to_string());
+    let drive = format!(
+        "file={},format=raw,if=none,id=disk,cache={cache}",
+        guest.image.display()
+    );
     let console = format!("file,id=console,append=on,path={}", guest.console.display());
     let hub = format!("socket,id=hub,host={},port={PORT},reconnect=1", guest.hub);
     let mut words =
@@ -74,13 +91,17 @@ pub fn arguments(guest: &Guest<'_>, cache: &str) -> String {
         ["-chardev", &hub],
         ["-serial", "chardev:hub"],
     ];
-    more.iter().for_each(|[name, value]| words += &format!("\n{name}\n{value}"));
+    more.iter()
+        .for_each(|[name, value]| words += &format!("\n{name}\n{value}"));
     format!("# one argument a line\n{words}\n")
 }
 
 /// libvirt's description; without a number of its own libvirt would give the guest another one each time, and refuse it.
 pub fn domain(guest: &Guest<'_>) -> String {
-    let [kernel, initrd] = guest.firmware.each_ref().map(|path| path.display().to_string());
+    let [kernel, initrd] = guest
+        .firmware
+        .each_ref()
+        .map(|path| path.display().to_string());
     let (image, console, hub) = (guest.image.display(), guest.console.display(), guest.hub);
     format!(
         "<domain type='qemu'>

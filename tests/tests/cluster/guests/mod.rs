@@ -70,23 +70,43 @@ fn boot(host: &Host, by: By) {
     if matches!(by, By::Libvirt) {
         let own = host.dir.join("libvirt");
         fs::create_dir_all(&own).expect("create the places of libvirt");
-        host.run(["sh".as_ref(), "-c".as_ref(), LIBVIRT.as_ref(), "-".as_ref(), own.as_os_str()]);
+        host.run([
+            "sh".as_ref(),
+            "-c".as_ref(),
+            LIBVIRT.as_ref(),
+            "-".as_ref(),
+            own.as_os_str(),
+        ]);
     }
 }
 
 /// The lines in an image, read without a guest; its file system is whole.
 fn lines_in(image: &Path) -> u64 {
     run("/sbin/e2fsck", ["-fn".as_ref(), image.as_os_str()]);
-    let text = run("/sbin/debugfs", ["-R".as_ref(), "cat /ledger".as_ref(), image.as_os_str()]);
-    let lines: Vec<u64> = text.lines().map(|line| line.parse().expect("a number a line")).collect();
-    assert!(lines.iter().copied().eq(1..=lines.len() as u64), "lines are missing or torn");
+    let text = run(
+        "/sbin/debugfs",
+        ["-R".as_ref(), "cat /ledger".as_ref(), image.as_os_str()],
+    );
+    let lines: Vec<u64> = text
+        .lines()
+        .map(|line| line.parse().expect("a number a line"))
+        .collect();
+    assert!(
+        lines.iter().copied().eq(1..=lines.len() as u64),
+        "lines are missing or torn"
+    );
     lines.len() as u64
 }
 
 /// An empty disk with a file system in it.
 fn make_disk(at: &Path) {
-    fs::File::create(at).and_then(|file| file.set_len(32 << 20)).expect("create the image");
-    run("/sbin/mkfs.ext4", ["-q".as_ref(), "-F".as_ref(), at.as_os_str()]);
+    fs::File::create(at)
+        .and_then(|file| file.set_len(32 << 20))
+        .expect("create the image");
+    run(
+        "/sbin/mkfs.ext4",
+        ["-q".as_ref(), "-F".as_ref(), at.as_os_str()],
+    );
 }
 
 /// The guest runs on `a`.
@@ -95,15 +115,30 @@ fn begin(site: &mut Site, dir: &Path, by: By) -> Ear {
     let (image, hub, seen) = (data.join("disk.raw"), site.address(9), site.nodes[0].seen());
     make_disk(&seen.join("disk.raw"));
     // Beside the hosts' logs, which are printed when something fails.
-    let guest = Guest { image: &image, hub, firmware: &firmware, console: &dir.join("guest-console.log") };
+    let guest = Guest {
+        image: &image,
+        hub,
+        firmware: &firmware,
+        console: &dir.join("guest-console.log"),
+    };
     let (key, name, text) = match by {
-        By::Qemu => ("arguments_file", "qemu.arguments", arguments(&guest, "writeback")),
+        By::Qemu => (
+            "arguments_file",
+            "qemu.arguments",
+            arguments(&guest, "writeback"),
+        ),
         By::Libvirt => ("domain_file", "domain.xml", domain(&guest)),
     };
     fs::write(seen.join(name), text).expect("write what the guest is");
     let ear = Ear::open(site.hub.first_process(), hub);
     let described = format!("{key}={}", data.join(name).display());
-    let settings = [format!("directory={}", data.display()), "guest=tiny".into(), described, "agent=yes".into(), "strict=yes".into()];
+    let settings = [
+        format!("directory={}", data.display()),
+        "guest=tiny".into(),
+        described,
+        "agent=yes".into(),
+        "strict=yes".into(),
+    ];
     site.make("kvm", &settings);
     ear.wait_found(1, "a");
     ear
@@ -112,8 +147,12 @@ fn begin(site: &mut Site, dir: &Path, by: By) -> Ear {
 fn a_guest_moves_with_its_disk(name: &'static str, by: By) {
     scenario(name, LIMIT, move |lab| {
         let on_boot = move |host: &Host| boot(host, by);
-        let setup = Setup { witness: true, ..Setup::default() };
-        let mut site = Site::for_template(lab, setup, vec![lab.dir.join("data")], Box::new(on_boot));
+        let setup = Setup {
+            witness: true,
+            ..Setup::default()
+        };
+        let mut site =
+            Site::for_template(lab, setup, vec![lab.dir.join("data")], Box::new(on_boot));
         let ear = begin(&mut site, &lab.dir, by);
         ear.wait_by("a", SOME);
         site.power_off(0);
@@ -129,8 +168,17 @@ fn a_guest_moves_with_its_disk(name: &'static str, by: By) {
         site.nodes[0].operate(["verify", MODULE]);
         site.stop_everywhere();
         // Ranges that a guest zeroes are allocated and unwritten: whether they look like holes depends on what is in memory.
-        site.must_be_equal_but(&[], &Ignore { holes: true, ..Ignore::default() });
-        assert!(lines_in(&site.nodes[1].bare().join("disk.raw")) >= acknowledged, "acknowledged lines are missing");
+        site.must_be_equal_but(
+            &[],
+            &Ignore {
+                holes: true,
+                ..Ignore::default()
+            },
+        );
+        assert!(
+            lines_in(&site.nodes[1].bare().join("disk.raw")) >= acknowledged,
+            "acknowledged lines are missing"
+        );
     });
 }
 

@@ -14,8 +14,17 @@ fn settings(servers: usize) -> Settings {
     let names: Vec<String> = (0..servers).map(|n| format!("n{n:02}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let mut farm = Settings::new("web", &names);
-    farm.addresses.push(VirtualAddress { ip: "10.0.0.100".parse().unwrap(), prefix: 24, interface: None });
-    farm.rules.push(Rule { name: "http".into(), protocol: Protocol::Tcp, port: 80, affinity: Affinity::ClientIp });
+    farm.addresses.push(VirtualAddress {
+        ip: "10.0.0.100".parse().unwrap(),
+        prefix: 24,
+        interface: None,
+    });
+    farm.rules.push(Rule {
+        name: "http".into(),
+        protocol: Protocol::Tcp,
+        port: 80,
+        affinity: Affinity::ClientIp,
+    });
     farm.checked().unwrap()
 }
 
@@ -73,7 +82,10 @@ impl Farm {
     fn split(&mut self, half: &[Member]) {
         let everybody = self.settings.everybody();
         for a in everybody.iter() {
-            for b in everybody.iter().filter(|b| half.contains(&a) != half.contains(b)) {
+            for b in everybody
+                .iter()
+                .filter(|b| half.contains(&a) != half.contains(b))
+            {
                 self.cut(a, b);
             }
         }
@@ -86,10 +98,15 @@ impl Farm {
 
     fn step(&mut self) {
         self.now += STEP;
-        let (due, later) = std::mem::take(&mut self.beats).into_iter().partition(|(at, ..)| *at <= self.now);
+        let (due, later) = std::mem::take(&mut self.beats)
+            .into_iter()
+            .partition(|(at, ..)| *at <= self.now);
         self.beats = later;
         for (_, from, to, bytes) in due {
-            if let Some(node) = self.nodes[usize::from(to)].as_mut().filter(|_| !self.cut.contains(&(from, to))) {
+            if let Some(node) = self.nodes[usize::from(to)]
+                .as_mut()
+                .filter(|_| !self.cut.contains(&(from, to)))
+            {
                 node.hear(Beat::decode(&bytes).unwrap(), self.now).unwrap();
             }
         }
@@ -104,19 +121,25 @@ impl Farm {
     fn turn(&mut self, at: usize) {
         let (delay, lag) = (self.random(4), self.random(9));
         let (now, everybody) = (self.now, self.settings.everybody());
-        let Some(node) = self.nodes[at].as_mut() else { return };
+        let Some(node) = self.nodes[at].as_mut() else {
+            return;
+        };
         if let Some((plan, _)) = self.loading[at].take_if(|(_, ready)| *ready <= now) {
             node.loaded(plan, now);
         }
         for action in node.tick(now) {
             match action {
                 // nft is blocking: what comes meanwhile waits.
-                Action::Load(plan) if self.loading[at].is_none() => self.loading[at] = Some((plan, now + STEP * lag as u32)),
+                Action::Load(plan) if self.loading[at].is_none() => {
+                    self.loading[at] = Some((plan, now + STEP * lag as u32))
+                }
                 Action::Load(_) => {}
                 Action::Send(beat) => {
                     let bytes = beat.encode();
                     let to = everybody.without(at as Member).iter();
-                    self.beats.extend(to.map(|to| (now + STEP * delay as u32, at as Member, to, bytes.clone())));
+                    self.beats.extend(
+                        to.map(|to| (now + STEP * delay as u32, at as Member, to, bytes.clone())),
+                    );
                 }
             }
         }
@@ -134,7 +157,11 @@ impl Farm {
 
     /// How many accept each bucket, and whether anybody does so twice.
     fn accepted(&self, nodes: &[&Membership]) -> (u32, bool) {
-        let mut ranges: Vec<(u32, u32)> = nodes.iter().filter_map(|node| node.in_force()).flat_map(|plan| plan.accepting.clone()).collect();
+        let mut ranges: Vec<(u32, u32)> = nodes
+            .iter()
+            .filter_map(|node| node.in_force())
+            .flat_map(|plan| plan.accepting.clone())
+            .collect();
         ranges.sort_unstable();
         let twice = ranges.windows(2).any(|pair| pair[0].1 >= pair[1].0);
         (ranges.iter().map(|(from, to)| to - from + 1).sum(), twice)
@@ -148,7 +175,8 @@ impl Farm {
                 (
                     node.me,
                     node.map.as_ref().map(|map| (map.stamp, map.serving)),
-                    node.in_force().map(|plan| (plan.stamp, plan.accepting.len())),
+                    node.in_force()
+                        .map(|plan| (plan.stamp, plan.accepting.len())),
                 )
             })
             .collect();
@@ -157,19 +185,31 @@ impl Farm {
 
     /// These are one farm: one map, one that answers ARP, every bucket accepted once.
     fn one_farm(&self, members: &[Member]) {
-        let nodes: Vec<&Membership> = members.iter().map(|member| self.nodes[usize::from(*member)].as_ref().unwrap()).collect();
+        let nodes: Vec<&Membership> = members
+            .iter()
+            .map(|member| self.nodes[usize::from(*member)].as_ref().unwrap())
+            .collect();
         let first = nodes[0].map().expect("there is a map");
         assert_eq!(first.live(), members.iter().copied().collect());
         for node in &nodes {
             assert_eq!(node.map(), Some(first), "server {}", node.me);
             assert_eq!(node.in_force().unwrap().stamp, first.stamp);
         }
-        assert_eq!(nodes.iter().filter(|node| node.in_force().unwrap().arp).count(), 1);
+        assert_eq!(
+            nodes
+                .iter()
+                .filter(|node| node.in_force().unwrap().arp)
+                .count(),
+            1
+        );
         assert_eq!(self.accepted(&nodes), (BUCKETS, false));
     }
 
     fn arp(&self) -> Vec<Member> {
-        self.live().filter(|node| node.in_force().is_some_and(|plan| plan.arp)).map(|node| node.me).collect()
+        self.live()
+            .filter(|node| node.in_force().is_some_and(|plan| plan.arp))
+            .map(|node| node.me)
+            .collect()
     }
 }
 
@@ -206,23 +246,43 @@ fn one_server_alone_takes_everything_and_the_others_join() {
 fn a_death_is_made_good_within_the_time() {
     let mut farm = Farm::new(4);
     farm.run(QUIET);
-    let before: Vec<_> = farm.live().map(|node| node.in_force().unwrap().accepting.clone()).collect();
+    let before: Vec<_> = farm
+        .live()
+        .map(|node| node.in_force().unwrap().accepting.clone())
+        .collect();
     for dead in [2, 0] {
         farm.kill(dead);
         let died = farm.now;
         let count = farm.live().count();
-        while farm.accepted(&farm.live().collect::<Vec<_>>()) != (BUCKETS, false) || farm.arp().len() != 1 {
+        while farm.accepted(&farm.live().collect::<Vec<_>>()) != (BUCKETS, false)
+            || farm.arp().len() != 1
+        {
             farm.step();
-            assert!(farm.now - died < Duration::from_millis(1_100), "{count} servers");
+            assert!(
+                farm.now - died < Duration::from_millis(1_100),
+                "{count} servers"
+            );
         }
     }
     farm.run(QUIET);
     farm.one_farm(&[1, 3]);
-    let kept = |member: usize, bucket: u32| before[member].iter().any(|(from, to)| (*from..=*to).contains(&bucket));
+    let kept = |member: usize, bucket: u32| {
+        before[member]
+            .iter()
+            .any(|(from, to)| (*from..=*to).contains(&bucket))
+    };
     for bucket in 0..BUCKETS {
         for member in [1, 3] {
-            let owner = farm.nodes[1].as_ref().unwrap().in_force().unwrap().owner(bucket);
-            assert!(!kept(member, bucket) || owner == Some(member as Member), "a survivor's share has moved");
+            let owner = farm.nodes[1]
+                .as_ref()
+                .unwrap()
+                .in_force()
+                .unwrap()
+                .owner(bucket);
+            assert!(
+                !kept(member, bucket) || owner == Some(member as Member),
+                "a survivor's share has moved"
+            );
         }
     }
 }
@@ -251,18 +311,37 @@ fn a_drained_server_gets_nothing_new_and_stays_in_doubt() {
     farm.one_farm(&[0, 1, 2]);
     let plan = farm.nodes[1].as_ref().unwrap().in_force().unwrap().clone();
     assert!(plan.accepting.is_empty());
-    assert!(plan.runs.iter().any(|run| run.former.has(1)), "its connections are still sent to it");
+    assert!(
+        plan.runs.iter().any(|run| run.former.has(1)),
+        "its connections are still sent to it"
+    );
     // The word outlives the one who gave it, and the one it is about.
     farm.kill(2);
     farm.kill(1);
     farm.run(QUIET);
     farm.start(1);
     farm.run(QUIET);
-    assert!(farm.nodes[1].as_ref().unwrap().in_force().unwrap().accepting.is_empty());
+    assert!(
+        farm.nodes[1]
+            .as_ref()
+            .unwrap()
+            .in_force()
+            .unwrap()
+            .accepting
+            .is_empty()
+    );
     let now = farm.now;
     farm.nodes[0].as_mut().unwrap().drain(1, false, now);
     farm.run(QUIET);
-    assert!(!farm.nodes[1].as_ref().unwrap().in_force().unwrap().accepting.is_empty());
+    assert!(
+        !farm.nodes[1]
+            .as_ref()
+            .unwrap()
+            .in_force()
+            .unwrap()
+            .accepting
+            .is_empty()
+    );
     farm.one_farm(&[0, 1]);
 }
 
@@ -296,10 +375,25 @@ fn a_hole_in_the_middle_comes_to_rest() {
     farm.run(QUIET);
     let epoch = farm.nodes[2].as_ref().unwrap().map().unwrap().stamp;
     farm.run(QUIET);
-    assert_eq!(farm.nodes[2].as_ref().unwrap().map().unwrap().stamp, epoch, "the map keeps changing");
+    assert_eq!(
+        farm.nodes[2].as_ref().unwrap().map().unwrap().stamp,
+        epoch,
+        "the map keeps changing"
+    );
     assert_eq!(farm.arp().len(), 1);
-    assert!(farm.nodes[1].as_ref().unwrap().in_force().unwrap().accepting.is_empty());
-    assert_eq!(farm.nodes[0].as_ref().unwrap().view(1, farm.now).0, View::OneWay);
+    assert!(
+        farm.nodes[1]
+            .as_ref()
+            .unwrap()
+            .in_force()
+            .unwrap()
+            .accepting
+            .is_empty()
+    );
+    assert_eq!(
+        farm.nodes[0].as_ref().unwrap().view(1, farm.now).0,
+        View::OneWay
+    );
     farm.cut.clear();
     farm.run(QUIET);
     farm.one_farm(&[0, 1, 2]);
@@ -314,7 +408,11 @@ fn a_servers_own_pause_is_not_the_others_silence() {
     farm.run(QUIET);
     farm.one_farm(&[1, 2]);
     sleeper.tick(farm.now);
-    assert_eq!(sleeper.map().unwrap().live().count(), 3, "it does not think that it is alone");
+    assert_eq!(
+        sleeper.map().unwrap().live().count(),
+        3,
+        "it does not think that it is alone"
+    );
     farm.nodes[0] = Some(sleeper);
     farm.run(QUIET);
     farm.one_farm(&[0, 1, 2]);
@@ -328,12 +426,21 @@ fn another_configuration_is_refused_and_said() {
     farm.nodes[1] = None;
     farm.run(QUIET);
     let mut stranger = Membership::new(other, 1, 77, vec![[2, 0, 0, 0, 0, 1]], farm.now);
-    let Some(Action::Send(beat)) = stranger.tick(farm.now).into_iter().find(|action| matches!(action, Action::Send(_))) else {
+    let Some(Action::Send(beat)) = stranger
+        .tick(farm.now)
+        .into_iter()
+        .find(|action| matches!(action, Action::Send(_)))
+    else {
         panic!("it sends a beat")
     };
     let now = farm.now;
     let node = farm.nodes[0].as_mut().unwrap();
-    assert!(node.hear(beat, now).unwrap_err().to_string().contains("configuration"));
+    assert!(
+        node.hear(beat, now)
+            .unwrap_err()
+            .to_string()
+            .contains("configuration")
+    );
     assert_eq!(node.view(1, now).0, View::Refused);
     farm.one_farm(&[0]);
 }
@@ -349,7 +456,14 @@ fn late_beats_of_an_earlier_run_change_nothing() {
     farm.run(QUIET);
     let node = farm.nodes[0].as_mut().unwrap();
     let map = node.map().cloned();
-    node.hear(Beat { leaving: true, ..late }, now + QUIET).unwrap();
+    node.hear(
+        Beat {
+            leaving: true,
+            ..late
+        },
+        now + QUIET,
+    )
+    .unwrap();
     assert!(node.connected(1, now + QUIET));
     assert_eq!(node.map().cloned(), map);
 }

@@ -5,8 +5,8 @@ use crate::net::Keys;
 use aws_lc_rs::{agreement, signature};
 use axum_server::tls_rustls::RustlsConfig;
 use rcgen::{
-    BasicConstraints, CertificateParams, CidrSubnet, DnType, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, NameConstraints, SerialNumber,
+    BasicConstraints, CertificateParams, CidrSubnet, DnType, ExtendedKeyUsagePurpose,
+    GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, SerialNumber,
 };
 use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, DnsName, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -42,10 +42,16 @@ fn authority_key(keys: &Keys) -> Made<KeyPair> {
     // One number of four billion is no key of this curve.
     for round in 0..8 {
         let secret = ring.first().derive(&format!("{AUTHORITY} {round}"));
-        let Ok(private) = agreement::PrivateKey::from_private_key(&agreement::ECDH_P256, &secret) else { continue };
+        let Ok(private) = agreement::PrivateKey::from_private_key(&agreement::ECDH_P256, &secret)
+        else {
+            continue;
+        };
         let public = private.compute_public_key()?;
-        let pair =
-            signature::EcdsaKeyPair::from_private_key_and_public_key(&signature::ECDSA_P256_SHA256_ASN1_SIGNING, &secret, public.as_ref())?;
+        let pair = signature::EcdsaKeyPair::from_private_key_and_public_key(
+            &signature::ECDSA_P256_SHA256_ASN1_SIGNING,
+            &secret,
+            public.as_ref(),
+        )?;
         return Ok(KeyPair::try_from(pair.to_pkcs8v1()?.as_ref())?);
     }
     Err("no key can be made from the cluster's".into())
@@ -54,30 +60,60 @@ fn authority_key(keys: &Keys) -> Made<KeyPair> {
 /// Year, month and day of a moment.
 fn day(time: SystemTime) -> Made<(i32, u8, u8)> {
     let text = humantime::format_rfc3339_seconds(time).to_string();
-    Ok((text[..4].parse()?, text[5..7].parse()?, text[8..10].parse()?))
+    Ok((
+        text[..4].parse()?,
+        text[5..7].parse()?,
+        text[8..10].parse()?,
+    ))
 }
 
 /// Not every node's name is one, and a client that cannot read one constraint refuses the whole authority.
 fn host_name(name: &str) -> Option<String> {
-    (!name.contains('_') && !name.ends_with('.') && DnsName::try_from(name).is_ok()).then(|| name.to_ascii_lowercase())
+    (!name.contains('_') && !name.ends_with('.') && DnsName::try_from(name).is_ok())
+        .then(|| name.to_ascii_lowercase())
 }
 
 /// For a `node` that is `reached` at these addresses. The authority vouches for the names of `nodes`.
 ///
 /// # Errors
 /// What the cryptography says; nothing that is to be expected.
-pub fn make(keys: &Keys, cluster: &str, nodes: &[&str], node: &str, reached: &[String], now: SystemTime) -> Made<Certificate> {
+pub fn make(
+    keys: &Keys,
+    cluster: &str,
+    nodes: &[&str],
+    node: &str,
+    reached: &[String],
+    now: SystemTime,
+) -> Made<Certificate> {
     let authority_key = authority_key(keys)?;
     let mut authority = CertificateParams::default();
-    authority.distinguished_name.push(DnType::CommonName, format!("understudy {cluster}"));
+    authority
+        .distinguished_name
+        .push(DnType::CommonName, format!("understudy {cluster}"));
     authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     authority.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     // Who imports it believes it of addresses, of the nodes' names, and of nothing beneath those: a node may be called `shop`.
     let names: Vec<String> = nodes.iter().copied().filter_map(host_name).collect();
-    let excluded_subtrees = names.iter().map(|name| GeneralSubtree::DnsName(format!(".{name}"))).collect();
-    let anywhere = [CidrSubnet::V4([0; 4], [0; 4]), CidrSubnet::V6([0; 16], [0; 16])].map(GeneralSubtree::IpAddress);
-    let permitted_subtrees = names.iter().cloned().chain(["localhost".to_owned()]).map(GeneralSubtree::DnsName).chain(anywhere).collect();
-    authority.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees });
+    let excluded_subtrees = names
+        .iter()
+        .map(|name| GeneralSubtree::DnsName(format!(".{name}")))
+        .collect();
+    let anywhere = [
+        CidrSubnet::V4([0; 4], [0; 4]),
+        CidrSubnet::V6([0; 16], [0; 16]),
+    ]
+    .map(GeneralSubtree::IpAddress);
+    let permitted_subtrees = names
+        .iter()
+        .cloned()
+        .chain(["localhost".to_owned()])
+        .map(GeneralSubtree::DnsName)
+        .chain(anywhere)
+        .collect();
+    authority.name_constraints = Some(NameConstraints {
+        permitted_subtrees,
+        excluded_subtrees,
+    });
     // Each signature is another one, and browsers refuse two certificates of one number.
     authority.serial_number = Some(SerialNumber::from_slice(uuid::Uuid::new_v4().as_bytes()));
     // Alike on all nodes and on all days.
@@ -91,7 +127,10 @@ pub fn make(keys: &Keys, cluster: &str, nodes: &[&str], node: &str, reached: &[S
     own.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     own.use_authority_key_identifier_extension = true;
     let moment = |(year, month, day)| rcgen::date_time_ymd(year, month, day);
-    (own.not_before, own.not_after) = (moment(day(now - BEFORE)?), moment(day(now + LIFE - BEFORE)?));
+    (own.not_before, own.not_after) = (
+        moment(day(now - BEFORE)?),
+        moment(day(now + LIFE - BEFORE)?),
+    );
     let certificate = own.signed_by(&key, &issuer)?.into();
     let mut named = None;
     if let Some(name) = host_name(node).filter(|name| names.contains(name)) {
@@ -99,7 +138,12 @@ pub fn make(keys: &Keys, cluster: &str, nodes: &[&str], node: &str, reached: &[S
         own.serial_number = Some(SerialNumber::from_slice(uuid::Uuid::new_v4().as_bytes()));
         named = Some((name, own.signed_by(&key, &issuer)?.into()));
     }
-    Ok(Certificate { authority: signed.pem(), certificate, named, key: key.serialize_der() })
+    Ok(Certificate {
+        authority: signed.pem(),
+        certificate,
+        named,
+        key: key.serialize_der(),
+    })
 }
 
 #[derive(Debug)]
@@ -110,7 +154,10 @@ struct ByName {
 
 impl ResolvesServerCert for ByName {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let asked = self.named.as_ref().filter(|(name, _)| hello.server_name() == Some(name));
+        let asked = self
+            .named
+            .as_ref()
+            .filter(|(name, _)| hello.server_name() == Some(name));
         Some(asked.map_or(&self.otherwise, |(_, named)| named).clone())
     }
 }
@@ -119,7 +166,12 @@ impl Certificate {
     /// SHA-256 of the node's certificate, as browsers show it.
     pub fn fingerprint(&self) -> String {
         let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &self.certificate);
-        digest.as_ref().iter().map(|byte| format!("{byte:02X}")).collect::<Vec<_>>().join(":")
+        digest
+            .as_ref()
+            .iter()
+            .map(|byte| format!("{byte:02X}"))
+            .collect::<Vec<_>>()
+            .join(":")
     }
 
     /// For the acceptor.
@@ -130,11 +182,21 @@ impl Certificate {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.key.clone()));
         let key = provider.key_provider.load_private_key(key)?;
-        let with_key = |certificate: &CertificateDer<'static>| Arc::new(CertifiedKey::new(vec![certificate.clone()], key.clone()));
-        let named = self.named.as_ref().map(|(name, certificate)| (name.clone(), with_key(certificate)));
-        let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-        let mut config =
-            builder.with_no_client_auth().with_cert_resolver(Arc::new(ByName { named, otherwise: with_key(&self.certificate) }));
+        let with_key = |certificate: &CertificateDer<'static>| {
+            Arc::new(CertifiedKey::new(vec![certificate.clone()], key.clone()))
+        };
+        let named = self
+            .named
+            .as_ref()
+            .map(|(name, certificate)| (name.clone(), with_key(certificate)));
+        let builder =
+            ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+        let mut config = builder
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(ByName {
+                named,
+                otherwise: with_key(&self.certificate),
+            }));
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(config)
     }
@@ -159,16 +221,45 @@ mod tests {
         use rustls::client::{WebPkiServerVerifier, danger::ServerCertVerifier};
         use rustls::pki_types::{UnixTime, pem::PemObject};
         let keys: Keys = KeyRing::new(vec![Key::generate().unwrap()]).unwrap().into();
-        let made = |nodes: &[&str]| make(&keys, "c", nodes, nodes[0], &["10.0.0.1".to_owned()], SystemTime::now()).unwrap();
+        let made = |nodes: &[&str]| {
+            make(
+                &keys,
+                "c",
+                nodes,
+                nodes[0],
+                &["10.0.0.1".to_owned()],
+                SystemTime::now(),
+            )
+            .unwrap()
+        };
         let mut roots = rustls::RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(made(&["Shop", "a..b", "1"]).authority.as_bytes()).unwrap()).unwrap();
-        let client = WebPkiServerVerifier::builder_with_provider(roots.into(), rustls::crypto::aws_lc_rs::default_provider().into())
-            .build()
+        roots
+            .add(
+                CertificateDer::from_pem_slice(made(&["Shop", "a..b", "1"]).authority.as_bytes())
+                    .unwrap(),
+            )
             .unwrap();
-        let believes =
-            |certificate, name: &str| client.verify_server_cert(&certificate, &[], &name.try_into().unwrap(), &[], UnixTime::now()).is_ok();
+        let client = WebPkiServerVerifier::builder_with_provider(
+            roots.into(),
+            rustls::crypto::aws_lc_rs::default_provider().into(),
+        )
+        .build()
+        .unwrap();
+        let believes = |certificate, name: &str| {
+            client
+                .verify_server_cert(
+                    &certificate,
+                    &[],
+                    &name.try_into().unwrap(),
+                    &[],
+                    UnixTime::now(),
+                )
+                .is_ok()
+        };
         for name in ["shop", "bank.shop", "later"] {
-            let Certificate { certificate, named, .. } = made(&[name]);
+            let Certificate {
+                certificate, named, ..
+            } = made(&[name]);
             assert!(believes(certificate, "10.0.0.1"), "{name}");
             assert_eq!(believes(named.unwrap().1, name), name == "shop", "{name}");
         }
@@ -177,8 +268,24 @@ mod tests {
     #[test]
     fn one_authority_for_all_nodes_of_a_cluster() {
         let keys: Keys = KeyRing::new(vec![Key::generate().unwrap()]).unwrap().into();
-        let one = make(&keys, "c", &[], "node1", &["10.0.0.1".to_owned()], SystemTime::now()).unwrap();
-        let other = make(&keys, "c", &[], "node2", &["10.0.0.2".to_owned()], SystemTime::now()).unwrap();
+        let one = make(
+            &keys,
+            "c",
+            &[],
+            "node1",
+            &["10.0.0.1".to_owned()],
+            SystemTime::now(),
+        )
+        .unwrap();
+        let other = make(
+            &keys,
+            "c",
+            &[],
+            "node2",
+            &["10.0.0.2".to_owned()],
+            SystemTime::now(),
+        )
+        .unwrap();
         let public = |keys: &Keys| authority_key(keys).unwrap().public_key_raw().to_vec();
         assert_eq!(public(&keys), public(&keys));
         let stranger: Keys = KeyRing::new(vec![Key::generate().unwrap()]).unwrap().into();

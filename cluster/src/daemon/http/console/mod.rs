@@ -15,8 +15,9 @@ pub mod setup;
 
 use super::{Gate, limits, server};
 use crate::api::console::{
-    After, ConsoleAt, Credentials, Fingerprint, GoodSide, Happened, KeptTrees, Lagging, LoggedIn, Me, NewUser, Newest, Nothing, Noticed,
-    OfClient, OfModule, OfUser, Refused, Support, ToModule, Told, UserList, UsersChanged, Verb, Wanted,
+    After, ConsoleAt, Credentials, Fingerprint, GoodSide, Happened, KeptTrees, Lagging, LoggedIn,
+    Me, NewUser, Newest, Nothing, Noticed, OfClient, OfModule, OfUser, Refused, Support, ToModule,
+    Told, UserList, UsersChanged, Verb, Wanted,
 };
 use crate::api::setup::{Checked, NewModule, Templates};
 use crate::api::status::ClusterStatus;
@@ -50,10 +51,26 @@ use tokio::sync::{Notify, Semaphore, watch};
 
 /// The page. Nothing is loaded from anywhere else.
 const PAGE: [(&str, &str, &str); 4] = [
-    ("/", "text/html; charset=utf-8", include_str!("web/index.html")),
-    ("/app.js", "text/javascript; charset=utf-8", include_str!("web/app.js")),
-    ("/texts.js", "text/javascript; charset=utf-8", include_str!("web/texts.js")),
-    ("/style.css", "text/css; charset=utf-8", include_str!("web/style.css")),
+    (
+        "/",
+        "text/html; charset=utf-8",
+        include_str!("web/index.html"),
+    ),
+    (
+        "/app.js",
+        "text/javascript; charset=utf-8",
+        include_str!("web/app.js"),
+    ),
+    (
+        "/texts.js",
+        "text/javascript; charset=utf-8",
+        include_str!("web/texts.js"),
+    ),
+    (
+        "/style.css",
+        "text/css; charset=utf-8",
+        include_str!("web/style.css"),
+    ),
 ];
 
 /// What all requests share.
@@ -91,9 +108,29 @@ impl From<Failure> for HttpFailure {
 
 impl IntoResponse for HttpFailure {
     fn into_response(self) -> Response {
-        let HttpFailure(status, Failure { kind, what, why, cure, .. }) = self;
-        let body = Refused { schema: SCHEMA, what, why, cure, code: kind.exit_code() };
-        (status, [(header::CONTENT_TYPE, "application/json")], json!(body).to_string()).into_response()
+        let HttpFailure(
+            status,
+            Failure {
+                kind,
+                what,
+                why,
+                cure,
+                ..
+            },
+        ) = self;
+        let body = Refused {
+            schema: SCHEMA,
+            what,
+            why,
+            cure,
+            code: kind.exit_code(),
+        };
+        (
+            status,
+            [(header::CONTENT_TYPE, "application/json")],
+            json!(body).to_string(),
+        )
+            .into_response()
     }
 }
 
@@ -102,27 +139,55 @@ fn refuse(status: StatusCode, what: &str, why: impl Into<String>, cure: &str) ->
 }
 
 fn say(answer: &impl Serialize) -> HttpResult {
-    let text = serde_json::to_string(answer)
-        .map_err(|why| Failure::new(FailureKind::Failed, "cannot answer", why.to_string(), "see `understudy status`"))?;
+    let text = serde_json::to_string(answer).map_err(|why| {
+        Failure::new(
+            FailureKind::Failed,
+            "cannot answer",
+            why.to_string(),
+            "see `understudy status`",
+        )
+    })?;
     Ok(([(header::CONTENT_TYPE, "application/json")], text).into_response())
 }
 
 fn nothing_there() -> HttpFailure {
-    refuse(StatusCode::NOT_FOUND, "cannot answer", "there is nothing of that name", "see docs/console.md")
+    refuse(
+        StatusCode::NOT_FOUND,
+        "cannot answer",
+        "there is nothing of that name",
+        "see docs/console.md",
+    )
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, HttpFailure> {
     let body = if body.is_empty() { b"{}" } else { body };
-    serde_json::from_slice(body)
-        .map_err(|why| Failure::new(FailureKind::Usage, "cannot understand the request", why.to_string(), "see docs/console.md").into())
+    serde_json::from_slice(body).map_err(|why| {
+        Failure::new(
+            FailureKind::Usage,
+            "cannot understand the request",
+            why.to_string(),
+            "see docs/console.md",
+        )
+        .into()
+    })
 }
 
 /// By whatever addresses a browser finds this node.
 fn reached(node: &Node) -> BTreeSet<String> {
     let own = &node.cluster.nodes[usize::from(node.me.0)];
-    let mut all: BTreeSet<String> = own.networks.iter().map(|network| network.advertise.to_string()).collect();
+    let mut all: BTreeSet<String> = own
+        .networks
+        .iter()
+        .map(|network| network.advertise.to_string())
+        .collect();
     for handle in node.modules.read().values() {
-        all.extend(handle.module.virtual_ips.iter().map(|address| address.address.to_string()));
+        all.extend(
+            handle
+                .module
+                .virtual_ips
+                .iter()
+                .map(|address| address.address.to_string()),
+        );
     }
     all.extend(["localhost".into(), "127.0.0.1".into(), "::1".into()]);
     all
@@ -130,11 +195,21 @@ fn reached(node: &Node) -> BTreeSet<String> {
 
 /// Those in a network in which the console answers anyway. Another one, or a cloud's, may be public where the nodes' own are not.
 fn virtual_addresses(node: &Node) -> BTreeSet<IpAddr> {
-    let (own, modules) = (&node.cluster.nodes[usize::from(node.me.0)].networks, node.modules.read());
-    let all = modules.values().flat_map(|handle| &handle.module.virtual_ips);
-    all.filter(|one| one.script.is_none() && own.iter().any(|network| vip::interface::in_network(one.address, network.bind, one.prefix)))
-        .map(|one| one.address)
-        .collect()
+    let (own, modules) = (
+        &node.cluster.nodes[usize::from(node.me.0)].networks,
+        node.modules.read(),
+    );
+    let all = modules
+        .values()
+        .flat_map(|handle| &handle.module.virtual_ips);
+    all.filter(|one| {
+        one.script.is_none()
+            && own
+                .iter()
+                .any(|network| vip::interface::in_network(one.address, network.bind, one.prefix))
+    })
+    .map(|one| one.address)
+    .collect()
 }
 
 impl Console {
@@ -165,8 +240,18 @@ impl Console {
         routes: &Router,
     ) -> io::Result<impl Future<Output = io::Result<()>> + use<>> {
         let tls = RustlsAcceptor::new(tls.clone()).handshake_timeout(limits::HANDSHAKE);
-        let server = server(listener, tls.acceptor(Gate { places: self.places.clone(), by_answer: false }))?;
-        Ok(server.serve(routes.clone().into_make_service_with_connect_info::<SocketAddr>()))
+        let server = server(
+            listener,
+            tls.acceptor(Gate {
+                places: self.places.clone(),
+                by_answer: false,
+            }),
+        )?;
+        Ok(server.serve(
+            routes
+                .clone()
+                .into_make_service_with_connect_info::<SocketAddr>(),
+        ))
     }
 
     /// Listens there whether they are on this node or not, so that no takeover has to think of the console. They have a certificate
@@ -183,16 +268,24 @@ impl Console {
                 made_for = wanted;
                 match make(&self.node).and_then(|certificate| certificate.server()) {
                     Ok(config) => tls.reload_from_config(Arc::new(config)),
-                    Err(why) => tracing::error!(%why, "the console keeps its former certificate at virtual addresses"),
+                    Err(why) => {
+                        tracing::error!(%why, "the console keeps its former certificate at virtual addresses")
+                    }
                 }
             }
-            open.iter().filter(|(ip, _)| !new.contains(ip)).for_each(|(_, serving)| serving.abort());
+            open.iter()
+                .filter(|(ip, _)| !new.contains(ip))
+                .for_each(|(_, serving)| serving.abort());
             open.retain(|ip, _| new.remove(ip));
             for ip in new {
                 let address = SocketAddr::new(ip, self.node.cluster.ports.console);
-                match crate::net::listen_virtual(address).and_then(|listener| self.serve(listener, &tls, &routes)) {
+                match crate::net::listen_virtual(address)
+                    .and_then(|listener| self.serve(listener, &tls, &routes))
+                {
                     Ok(serving) => drop(open.insert(ip, tokio::spawn(serving))),
-                    Err(why) => tracing::warn!(%why, %address, "the console is not served at this virtual address"),
+                    Err(why) => {
+                        tracing::warn!(%why, %address, "the console is not served at this virtual address")
+                    }
                 }
             }
             self.node.console.readdress.notified().await;
@@ -242,20 +335,34 @@ impl Console {
     }
 
     /// Does what may block in a thread of its own.
-    async fn ask<T: Send + 'static>(self: &Arc<Console>, work: impl FnOnce(&Arc<Node>) -> T + Send + 'static) -> Result<T, HttpFailure> {
+    async fn ask<T: Send + 'static>(
+        self: &Arc<Console>,
+        work: impl FnOnce(&Arc<Node>) -> T + Send + 'static,
+    ) -> Result<T, HttpFailure> {
         let node = self.node.clone();
         in_turn(&self.asking, move || work(&node)).await
     }
 
     /// The same of a request that any command line could have made.
-    async fn request<A: DeserializeOwned>(self: &Arc<Console>, request: Request) -> Result<A, HttpFailure> {
-        typed(self.ask(move |node| operator::answer(node, request)).await??)
+    async fn request<A: DeserializeOwned>(
+        self: &Arc<Console>,
+        request: Request,
+    ) -> Result<A, HttpFailure> {
+        typed(
+            self.ask(move |node| operator::answer(node, request))
+                .await??,
+        )
     }
 }
 
 impl Admits for Console {
     fn who(&self, session: &str) -> Option<Who> {
-        login::who(&self.node.keys, &self.node.console.users(), session, SystemTime::now())
+        login::who(
+            &self.node.keys,
+            &self.node.console.users(),
+            session,
+            SystemTime::now(),
+        )
     }
 
     fn places(&self) -> &Arc<PortSlots> {
@@ -265,14 +372,29 @@ impl Admits for Console {
 
 fn typed<A: DeserializeOwned>(answer: Value) -> Result<A, HttpFailure> {
     let strange = |why: serde_json::Error| {
-        Failure::new(FailureKind::Failed, "cannot understand what a node answered", why.to_string(), "see `understudy status`")
+        Failure::new(
+            FailureKind::Failed,
+            "cannot understand what a node answered",
+            why.to_string(),
+            "see `understudy status`",
+        )
     };
     Ok(serde_json::from_value(answer).map_err(strange)?)
 }
 
 /// As many at once as there are `turns`.
-async fn in_turn<T: Send + 'static>(turns: &Arc<Semaphore>, work: impl FnOnce() -> T + Send + 'static) -> Result<T, HttpFailure> {
-    let busy = || refuse(StatusCode::SERVICE_UNAVAILABLE, "cannot answer", "too much is asked at once", "ask again");
+async fn in_turn<T: Send + 'static>(
+    turns: &Arc<Semaphore>,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, HttpFailure> {
+    let busy = || {
+        refuse(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "cannot answer",
+            "too much is asked at once",
+            "ask again",
+        )
+    };
     let turn = tokio::time::timeout(limits::ANSWER, turns.clone().acquire_owned()).await;
     let turn = turn.ok().and_then(Result::ok).ok_or_else(busy)?;
     let working = move || {
@@ -280,43 +402,168 @@ async fn in_turn<T: Send + 'static>(turns: &Arc<Semaphore>, work: impl FnOnce() 
         drop(turn);
         answer
     };
-    tokio::task::spawn_blocking(working).await.map_err(|_| busy())
+    tokio::task::spawn_blocking(working)
+        .await
+        .map_err(|_| busy())
 }
 
 fn make(node: &Node) -> Result<Certificate, Box<dyn std::error::Error + Send + Sync>> {
     let names: Vec<String> = reached(node).into_iter().collect();
-    let nodes: Vec<&str> = node.cluster.nodes.iter().map(|member| member.name.as_str()).collect();
-    certificate::make(&node.keys, &node.cluster.name, &nodes, node.name(), &names, SystemTime::now())
+    let nodes: Vec<&str> = node
+        .cluster
+        .nodes
+        .iter()
+        .map(|member| member.name.as_str())
+        .collect();
+    certificate::make(
+        &node.keys,
+        &node.cluster.name,
+        &nodes,
+        node.name(),
+        &names,
+        SystemTime::now(),
+    )
 }
 
 /// What can be asked.
 fn requests() -> Requests {
     let (viewer, operator, admin) = (Some(Role::Viewer), Some(Role::Operator), Some(Role::Admin));
     Requests::default()
-        .with(&Method::POST, "/api/v1/login", None, "Gives a token for a name and a password, or for a link", log_in)
-        .with(&Method::GET, "/api/v1/me", viewer, "Who one is, and where the other nodes' consoles are", me)
-        .with(&Method::GET, "/api/v1/certificate", viewer, "The fingerprint of this node's certificate", fingerprint)
-        .with(&Method::GET, "/api/v1/status", viewer, "The cluster, as soon as it is another than `after`", newest)
-        .with(&Method::GET, "/api/v1/events", viewer, "What happened on all nodes, oldest first", events)
-        .with(&Method::GET, "/api/v1/modules/{module}/sides", viewer, "What each node has before the very first start", sides)
-        .with(&Method::POST, "/api/v1/modules/{module}/{verb}", operator, "An order to a module; `promote` takes the role admin", order)
-        .with(&Method::GET, "/api/v1/modules/{module}/kept", viewer, "Data that gave way, on all nodes", kept)
-        .with(&Method::GET, "/api/v1/modules/{module}/lag", viewer, "What is acknowledged and still on its way", lag)
-        .with(&Method::GET, "/api/v1/modules/{module}/whose", viewer, "Which server of a farm has a client", whose)
-        .with(&Method::GET, "/api/v1/templates", admin, "The ready modules, and what each wants to know", templates)
-        .with(&Method::POST, "/api/v1/modules", admin, "Checks a module from a template on all nodes, and makes it there", create)
+        .with(
+            &Method::POST,
+            "/api/v1/login",
+            None,
+            "Gives a token for a name and a password, or for a link",
+            log_in,
+        )
+        .with(
+            &Method::GET,
+            "/api/v1/me",
+            viewer,
+            "Who one is, and where the other nodes' consoles are",
+            me,
+        )
+        .with(
+            &Method::GET,
+            "/api/v1/certificate",
+            viewer,
+            "The fingerprint of this node's certificate",
+            fingerprint,
+        )
+        .with(
+            &Method::GET,
+            "/api/v1/status",
+            viewer,
+            "The cluster, as soon as it is another than `after`",
+            newest,
+        )
+        .with(
+            &Method::GET,
+            "/api/v1/events",
+            viewer,
+            "What happened on all nodes, oldest first",
+            events,
+        )
+        .with(
+            &Method::GET,
+            "/api/v1/modules/{module}/sides",
+            viewer,
+            "What each node has before the very first start",
+            sides,
+        )
+        .with(
+            &Method::POST,
+            "/api/v1/modules/{module}/{verb}",
+            operator,
+            "An order to a module; `promote` takes the role admin",
+            order,
+        )
+        .with(
+            &Method::GET,
+            "/api/v1/modules/{module}/kept",
+            viewer,
+            "Data that gave way, on all nodes",
+            kept,
+        )
+        .with(
+            &Method::GET,
+            "/api/v1/modules/{module}/lag",
+            viewer,
+            "What is acknowledged and still on its way",
+            lag,
+        )
+        .with(
+            &Method::GET,
+            "/api/v1/modules/{module}/whose",
+            viewer,
+            "Which server of a farm has a client",
+            whose,
+        )
+        .with(
+            &Method::GET,
+            "/api/v1/templates",
+            admin,
+            "The ready modules, and what each wants to know",
+            templates,
+        )
+        .with(
+            &Method::POST,
+            "/api/v1/modules",
+            admin,
+            "Checks a module from a template on all nodes, and makes it there",
+            create,
+        )
         // Files of the configuration hold secrets.
-        .with(&Method::GET, "/api/v1/differences", admin, "What differs between the nodes' configuration", differences)
-        .with(&Method::GET, "/api/v1/users", admin, "The console's users", users)
-        .with(&Method::POST, "/api/v1/users", admin, "Adds a user or changes one", set_user)
-        .with(&Method::DELETE, "/api/v1/users/{name}", admin, "Removes a user", remove_user)
-        .with(&Method::POST, "/api/v1/notices", operator, "Sends a test to all who are told", test_notices)
-        .with(&Method::GET, "/api/v1/support", admin, "The support file of all nodes", support)
+        .with(
+            &Method::GET,
+            "/api/v1/differences",
+            admin,
+            "What differs between the nodes' configuration",
+            differences,
+        )
+        .with(
+            &Method::GET,
+            "/api/v1/users",
+            admin,
+            "The console's users",
+            users,
+        )
+        .with(
+            &Method::POST,
+            "/api/v1/users",
+            admin,
+            "Adds a user or changes one",
+            set_user,
+        )
+        .with(
+            &Method::DELETE,
+            "/api/v1/users/{name}",
+            admin,
+            "Removes a user",
+            remove_user,
+        )
+        .with(
+            &Method::POST,
+            "/api/v1/notices",
+            operator,
+            "Sends a test to all who are told",
+            test_notices,
+        )
+        .with(
+            &Method::GET,
+            "/api/v1/support",
+            admin,
+            "The support file of all nodes",
+            support,
+        )
 }
 
 /// The routes of the port.
 pub fn router(console: Arc<Console>) -> Router {
-    with_page(requests().routes.route("/authority.pem", get(authority)), console)
+    with_page(
+        requests().routes.route("/authority.pem", get(authority)),
+        console,
+    )
 }
 
 fn description() -> Value {
@@ -327,7 +574,10 @@ fn with_page<S: Admits>(routes: Router<Arc<S>>, console: Arc<S>) -> Router {
     let description = description();
     let mut routes = routes.route("/api/v1/openapi.json", get(async move || say(&description)));
     for (path, kind, text) in PAGE {
-        routes = routes.route(path, get(move || async move { ([(header::CONTENT_TYPE, kind)], text) }));
+        routes = routes.route(
+            path,
+            get(move || async move { ([(header::CONTENT_TYPE, kind)], text) }),
+        );
     }
     routes
         .fallback(async || nothing_there())
@@ -349,7 +599,9 @@ async fn guarded(mut response: Response) -> Response {
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
     ];
-    all.into_iter().for_each(|(name, value)| drop(headers.insert(name, axum::http::HeaderValue::from_static(value))));
+    all.into_iter().for_each(|(name, value)| {
+        drop(headers.insert(name, axum::http::HeaderValue::from_static(value)))
+    });
     response
 }
 
@@ -358,11 +610,27 @@ fn must_be(who: &Who, role: Role) -> Result<(), HttpFailure> {
         return Ok(());
     }
     let needed = json!(role);
-    let why = format!("{} may not do that: it takes the role {}", who.name, needed.as_str().unwrap_or_default());
-    Err(refuse(StatusCode::FORBIDDEN, "cannot do that", why, "ask an administrator"))
+    let why = format!(
+        "{} may not do that: it takes the role {}",
+        who.name,
+        needed.as_str().unwrap_or_default()
+    );
+    Err(refuse(
+        StatusCode::FORBIDDEN,
+        "cannot do that",
+        why,
+        "ask an administrator",
+    ))
 }
 
-async fn log_in(Call { console, from, asked: given, .. }: Call<Nothing, Credentials>) -> Result<LoggedIn, HttpFailure> {
+async fn log_in(
+    Call {
+        console,
+        from,
+        asked: given,
+        ..
+    }: Call<Nothing, Credentials>,
+) -> Result<LoggedIn, HttpFailure> {
     let (from, node) = (from.to_canonical(), console.node.clone());
     let users = node.console.users();
     let found = match given.link {
@@ -373,7 +641,12 @@ async fn log_in(Call { console, from, asked: given, .. }: Call<Nothing, Credenti
     let_in(found, from, &node.keys, &users)
 }
 
-fn let_in(found: Option<Who>, from: IpAddr, keys: &crate::net::Keys, users: &Users) -> Result<LoggedIn, HttpFailure> {
+fn let_in(
+    found: Option<Who>,
+    from: IpAddr,
+    keys: &crate::net::Keys,
+    users: &Users,
+) -> Result<LoggedIn, HttpFailure> {
     let who = found.ok_or_else(|| {
         tracing::warn!(%from, "somebody could not log in at the console");
         let cure = "look at the name and the password; links are good once, for ten minutes: `understudy console` makes another";
@@ -381,7 +654,11 @@ fn let_in(found: Option<Who>, from: IpAddr, keys: &crate::net::Keys, users: &Use
     })?;
     tracing::info!(%from, name = who.name, "logged in at the console");
     let token = login::session(keys, users, &who, SystemTime::now());
-    Ok(LoggedIn { schema: SCHEMA, who, token })
+    Ok(LoggedIn {
+        schema: SCHEMA,
+        who,
+        token,
+    })
 }
 
 /// One at a time: whoever guesses waits longer each time, and keeps nobody who is inside from anything.
@@ -407,26 +684,48 @@ async fn by_password(
     });
     judged.await?.map_err(|wait| {
         let why = format!("there were too many wrong words from {from}");
-        refuse(StatusCode::TOO_MANY_REQUESTS, "cannot log in", why, &format!("try again in {} s", wait.as_secs() + 1))
+        refuse(
+            StatusCode::TOO_MANY_REQUESTS,
+            "cannot log in",
+            why,
+            &format!("try again in {} s", wait.as_secs() + 1),
+        )
     })
 }
 
 async fn authority(State(console): State<Arc<Console>>) -> Response {
-    ([(header::CONTENT_TYPE, "application/x-x509-ca-cert")], console.certificate.read().authority.clone()).into_response()
+    (
+        [(header::CONTENT_TYPE, "application/x-x509-ca-cert")],
+        console.certificate.read().authority.clone(),
+    )
+        .into_response()
 }
 
-async fn fingerprint(Call { console, .. }: Call<Nothing, Nothing>) -> Result<Fingerprint, HttpFailure> {
+async fn fingerprint(
+    Call { console, .. }: Call<Nothing, Nothing>,
+) -> Result<Fingerprint, HttpFailure> {
     let fingerprint = console.certificate.read().fingerprint();
-    Ok(Fingerprint { schema: SCHEMA, fingerprint })
+    Ok(Fingerprint {
+        schema: SCHEMA,
+        fingerprint,
+    })
 }
 
 async fn me(Call { console, who, .. }: Call<Nothing, Nothing>) -> Result<Me, HttpFailure> {
     let node = &console.node;
     let at = |member: &crate::config::NodeConfig| {
         let address = SocketAddr::new(member.networks[0].advertise, node.cluster.ports.console);
-        ConsoleAt { node: member.name.clone(), url: format!("https://{address}/") }
+        ConsoleAt {
+            node: member.name.clone(),
+            url: format!("https://{address}/"),
+        }
     };
-    Ok(Me { schema: SCHEMA, who, node: node.name().to_owned(), consoles: node.cluster.nodes.iter().map(at).collect() })
+    Ok(Me {
+        schema: SCHEMA,
+        who,
+        node: node.name().to_owned(),
+        consoles: node.cluster.nodes.iter().map(at).collect(),
+    })
 }
 
 /// The status, as soon as it is another one than number `after`, or after a while as it is.
@@ -434,21 +733,43 @@ async fn newest(Call { console, asked, .. }: Call<Nothing, After>) -> Result<New
     Ok(console.feed.after(asked.after, limits::POLL).await)
 }
 
-async fn events(Call { console, asked, .. }: Call<Nothing, Wanted>) -> Result<Happened, HttpFailure> {
+async fn events(
+    Call { console, asked, .. }: Call<Nothing, Wanted>,
+) -> Result<Happened, HttpFailure> {
     let count = asked.count.clamp(1, limits::EVENTS);
-    let events = console.ask(move |node| all_events(node, asked.module.as_deref(), count)).await?;
-    Ok(Happened { schema: SCHEMA, events })
+    let events = console
+        .ask(move |node| all_events(node, asked.module.as_deref(), count))
+        .await?;
+    Ok(Happened {
+        schema: SCHEMA,
+        events,
+    })
 }
 
 fn all_events(node: &Arc<Node>, only: Option<&str>, count: u64) -> Vec<Entry> {
-    let modules: Vec<_> = node.modules.read().values().map(|handle| handle.module.clone()).collect();
+    let modules: Vec<_> = node
+        .modules
+        .read()
+        .values()
+        .map(|handle| handle.module.clone())
+        .collect();
     let mut all = Vec::new();
-    for module in modules.iter().filter(|module| only.is_none_or(|only| only == module.name)) {
+    for module in modules
+        .iter()
+        .filter(|module| only.is_none_or(|only| only == module.name))
+    {
         for id in &module.nodes {
             let name = node.cluster.name_of(*id).to_owned();
-            let log = api::Log { module: module.name.clone(), node: Some(name), count: Some(count), ..api::Log::default() };
+            let log = api::Log {
+                module: module.name.clone(),
+                node: Some(name),
+                count: Some(count),
+                ..api::Log::default()
+            };
             // A node that is away tells nothing: the status says that it is.
-            let told = operator::answer(node, Request::Log(log)).ok().and_then(|value| serde_json::from_value::<api::Events>(value).ok());
+            let told = operator::answer(node, Request::Log(log))
+                .ok()
+                .and_then(|value| serde_json::from_value::<api::Events>(value).ok());
             all.extend(told.unwrap_or_default().events);
         }
     }
@@ -457,51 +778,134 @@ fn all_events(node: &Arc<Node>, only: Option<&str>, count: u64) -> Vec<Entry> {
 }
 
 /// Names of files are the application's data: only admins, who are root anyway, read them.
-async fn sides(Call { console, who, of, asked, .. }: Call<OfModule, GoodSide>) -> Result<api::Sides, HttpFailure> {
-    let mut found: api::Sides = console.request(Request::FirstLook { module: of.module, node: asked.node }).await?;
+async fn sides(
+    Call {
+        console,
+        who,
+        of,
+        asked,
+        ..
+    }: Call<OfModule, GoodSide>,
+) -> Result<api::Sides, HttpFailure> {
+    let mut found: api::Sides = console
+        .request(Request::FirstLook {
+            module: of.module,
+            node: asked.node,
+        })
+        .await?;
     if who.role < Role::Admin {
-        found.sides.iter_mut().filter_map(|side| side.has.as_mut()).for_each(|has| has.newest_files.clear());
+        found
+            .sides
+            .iter_mut()
+            .filter_map(|side| side.has.as_mut())
+            .for_each(|has| has.newest_files.clear());
     }
     Ok(found)
 }
 
 /// With names as in [`sides`].
-async fn kept(Call { console, who, of, .. }: Call<OfModule, Nothing>) -> Result<KeptTrees, HttpFailure> {
-    let status: ClusterStatus = console.request(Request::Status { module: Some(of.module.clone()) }).await?;
-    let module = status.module(&of.module).ok_or_else(|| operator::unknown(&console.node, &of.module))?;
+async fn kept(
+    Call {
+        console, who, of, ..
+    }: Call<OfModule, Nothing>,
+) -> Result<KeptTrees, HttpFailure> {
+    let status: ClusterStatus = console
+        .request(Request::Status {
+            module: Some(of.module.clone()),
+        })
+        .await?;
+    let module = status
+        .module(&of.module)
+        .ok_or_else(|| operator::unknown(&console.node, &of.module))?;
     let mut kept = module.kept.clone();
     if who.role < Role::Admin {
         kept.iter_mut().for_each(|tree| tree.renamed_in.clear());
-        return Ok(KeptTrees { schema: SCHEMA, kept });
+        return Ok(KeptTrees {
+            schema: SCHEMA,
+            kept,
+        });
     }
-    for node in module.nodes.iter().filter(|on| on.reachable).map(|on| Some(on.node.clone())) {
-        let to = api::ToEngine { module: of.module.clone(), node: node.clone(), directory: None, request: engine::Request::Kept {} };
+    for node in module
+        .nodes
+        .iter()
+        .filter(|on| on.reachable)
+        .map(|on| Some(on.node.clone()))
+    {
+        let to = api::ToEngine {
+            module: of.module.clone(),
+            node: node.clone(),
+            directory: None,
+            request: engine::Request::Kept {},
+        };
         // Of a node that does not answer, what it said last stays.
-        if let Ok(there) = console.request::<api::Forwarded<engine::Kept>>(Request::Engine(to)).await {
+        if let Ok(there) = console
+            .request::<api::Forwarded<engine::Kept>>(Request::Engine(to))
+            .await
+        {
             kept.retain(|tree| tree.node != node);
-            kept.extend(there.answer.kept.into_iter().map(|tree| engine::KeptTree { node: node.clone(), ..tree }));
+            kept.extend(there.answer.kept.into_iter().map(|tree| engine::KeptTree {
+                node: node.clone(),
+                ..tree
+            }));
         }
     }
-    Ok(KeptTrees { schema: SCHEMA, kept })
+    Ok(KeptTrees {
+        schema: SCHEMA,
+        kept,
+    })
 }
 
 /// Not in the status for pages, which would be another one at each look.
 async fn lag(Call { console, of, .. }: Call<OfModule, Nothing>) -> Result<Lagging, HttpFailure> {
-    let ahead = matches!(operator::handle(&console.node, &of.module)?.module.ack, Ack::Fsync | Ack::Async);
+    let ahead = matches!(
+        operator::handle(&console.node, &of.module)?.module.ack,
+        Ack::Fsync | Ack::Async
+    );
     let node = console.node.clone();
-    let lag = if ahead { in_turn(&console.lagging, move || operator::status::lag_of_leader(&node, &of.module)).await? } else { None };
-    Ok(Lagging { schema: SCHEMA, ahead, lag })
+    let lag = if ahead {
+        in_turn(&console.lagging, move || {
+            operator::status::lag_of_leader(&node, &of.module)
+        })
+        .await?
+    } else {
+        None
+    };
+    Ok(Lagging {
+        schema: SCHEMA,
+        ahead,
+        lag,
+    })
 }
 
-async fn whose(Call { console, of, asked, .. }: Call<OfModule, OfClient>) -> Result<api::Owners, HttpFailure> {
-    console.request(Request::Whose { module: of.module, client: asked.client }).await
+async fn whose(
+    Call {
+        console, of, asked, ..
+    }: Call<OfModule, OfClient>,
+) -> Result<api::Owners, HttpFailure> {
+    console
+        .request(Request::Whose {
+            module: of.module,
+            client: asked.client,
+        })
+        .await
 }
 
 async fn templates(_: Call<Nothing, Nothing>) -> Result<Templates, HttpFailure> {
-    Ok(Templates { schema: SCHEMA, templates: crate::templates::templates() })
+    Ok(Templates {
+        schema: SCHEMA,
+        templates: crate::templates::templates(),
+    })
 }
 
-async fn create(Call { console, who, from, asked: new, .. }: Call<Nothing, NewModule>) -> Result<Checked, HttpFailure> {
+async fn create(
+    Call {
+        console,
+        who,
+        from,
+        asked: new,
+        ..
+    }: Call<Nothing, NewModule>,
+) -> Result<Checked, HttpFailure> {
     let made = console.ask(move |node| {
         if new.dry_run {
             return operator::create::everywhere(node, new);
@@ -517,21 +921,43 @@ async fn create(Call { console, who, from, asked: new, .. }: Call<Nothing, NewMo
 fn log_order(node: &Node, module: &str, who: &Who, order: &str, from: IpAddr) {
     let reason = format!("{} ordered {order}, from {}", who.name, from.to_canonical());
     let (state, consequence) = (String::new(), String::new());
-    node.status_store.event(module, LogEvent { kind: Kind::Command, state, reason, reason_code: "ordered".into(), consequence });
+    node.status_store.event(
+        module,
+        LogEvent {
+            kind: Kind::Command,
+            state,
+            reason,
+            reason_code: "ordered".into(),
+            consequence,
+        },
+    );
 }
 
-async fn differences(Call { console, .. }: Call<Nothing, Nothing>) -> Result<api::Differences, HttpFailure> {
+async fn differences(
+    Call { console, .. }: Call<Nothing, Nothing>,
+) -> Result<api::Differences, HttpFailure> {
     console.request(Request::ConfigDiff { node: None }).await
 }
 
 /// An order to a module, as the command line gives it; with `dry_run` only what would follow.
-async fn order(Call { console, who, from, of, asked }: Call<ToModule, api::Order>) -> Result<api::Ordered, HttpFailure> {
+async fn order(
+    Call {
+        console,
+        who,
+        from,
+        of,
+        asked,
+    }: Call<ToModule, api::Order>,
+) -> Result<api::Ordered, HttpFailure> {
     let ToModule { module, verb } = of;
     // What may lose something is for administrators.
     if verb == Verb::Promote {
         must_be(&who, Role::Admin)?;
     }
-    let order = api::Order { module: module.clone(), ..asked };
+    let order = api::Order {
+        module: module.clone(),
+        ..asked
+    };
     let request: Request = control::parse(json!({ "verb": verb, "args": order }))?;
     let verb = request.verb();
     let switched = order.on.map_or("", |on| if on { " on" } else { " off" });
@@ -545,15 +971,46 @@ async fn order(Call { console, who, from, of, asked }: Call<ToModule, api::Order
 }
 
 async fn users(Call { console, .. }: Call<Nothing, Nothing>) -> Result<UserList, HttpFailure> {
-    let users = console.node.console.users().user.into_iter().map(|user| Who { name: user.name, role: user.role }).collect();
-    Ok(UserList { schema: SCHEMA, users })
+    let users = console
+        .node
+        .console
+        .users()
+        .user
+        .into_iter()
+        .map(|user| Who {
+            name: user.name,
+            role: user.role,
+        })
+        .collect();
+    Ok(UserList {
+        schema: SCHEMA,
+        users,
+    })
 }
 
-async fn set_user(Call { console, who, asked: new, .. }: Call<Nothing, NewUser>) -> Result<UsersChanged, HttpFailure> {
-    change_users(&console, &who, move |users| users.set(&new.name, new.role, new.password.as_deref().filter(|word| !word.is_empty()))).await
+async fn set_user(
+    Call {
+        console,
+        who,
+        asked: new,
+        ..
+    }: Call<Nothing, NewUser>,
+) -> Result<UsersChanged, HttpFailure> {
+    change_users(&console, &who, move |users| {
+        users.set(
+            &new.name,
+            new.role,
+            new.password.as_deref().filter(|word| !word.is_empty()),
+        )
+    })
+    .await
 }
 
-async fn remove_user(Call { console, who, of, .. }: Call<OfUser, Nothing>) -> Result<UsersChanged, HttpFailure> {
+async fn remove_user(
+    Call {
+        console, who, of, ..
+    }: Call<OfUser, Nothing>,
+) -> Result<UsersChanged, HttpFailure> {
     change_users(&console, &who, move |users| {
         users.user.retain(|user| user.name != of.name);
         Ok(())
@@ -570,35 +1027,85 @@ async fn change_users(
     let by = who.name.clone();
     let changed = console.ask(move |node| {
         let users = node.console.change(&node.config, change)?;
-        let names: Vec<String> = users.user.iter().map(|user| format!("{} {:?}", user.name, user.role)).collect();
-        tracing::info!(by, number = users.number, ?names, "the console's users were changed");
+        let names: Vec<String> = users
+            .user
+            .iter()
+            .map(|user| format!("{} {:?}", user.name, user.role))
+            .collect();
+        tracing::info!(
+            by,
+            number = users.number,
+            ?names,
+            "the console's users were changed"
+        );
         Ok(operator::tell_users(node))
     });
-    let unreachable =
-        changed.await?.map_err(|why: String| Failure::new(FailureKind::Usage, "cannot change the users", why, "correct that"))?;
-    Ok(UsersChanged { schema: SCHEMA, unreachable })
+    let unreachable = changed.await?.map_err(|why: String| {
+        Failure::new(
+            FailureKind::Usage,
+            "cannot change the users",
+            why,
+            "correct that",
+        )
+    })?;
+    Ok(UsersChanged {
+        schema: SCHEMA,
+        unreachable,
+    })
 }
 
-async fn test_notices(Call { console, .. }: Call<Nothing, Nothing>) -> Result<Noticed, HttpFailure> {
-    let told = console.ask(|node| crate::notify::test(&node.cluster.notify, &node.cluster.name, node.name())).await?;
-    let told = told.into_iter().map(|(who, outcome)| Told { who: who.into(), error: outcome.err() }).collect();
-    Ok(Noticed { schema: SCHEMA, told })
+async fn test_notices(
+    Call { console, .. }: Call<Nothing, Nothing>,
+) -> Result<Noticed, HttpFailure> {
+    let told = console
+        .ask(|node| crate::notify::test(&node.cluster.notify, &node.cluster.name, node.name()))
+        .await?;
+    let told = told
+        .into_iter()
+        .map(|(who, outcome)| Told {
+            who: who.into(),
+            error: outcome.err(),
+        })
+        .collect();
+    Ok(Noticed {
+        schema: SCHEMA,
+        told,
+    })
 }
 
 /// What a helper needs to see, without anything secret.
 async fn support(Call { console, .. }: Call<Nothing, Nothing>) -> Result<Support, HttpFailure> {
     let nodes = console.ask(|node| {
-        let one = |member: &crate::config::NodeConfig| operator::answer(node, Request::Support { node: Some(member.name.clone()) });
-        let told = node.cluster.nodes.iter().filter_map(|member| one(member).ok());
-        told.filter_map(|bundle| serde_json::from_value(bundle).ok()).collect()
+        let one = |member: &crate::config::NodeConfig| {
+            operator::answer(
+                node,
+                Request::Support {
+                    node: Some(member.name.clone()),
+                },
+            )
+        };
+        let told = node
+            .cluster
+            .nodes
+            .iter()
+            .filter_map(|member| one(member).ok());
+        told.filter_map(|bundle| serde_json::from_value(bundle).ok())
+            .collect()
     });
-    Ok(Support { schema: SCHEMA, nodes: nodes.await? })
+    Ok(Support {
+        schema: SCHEMA,
+        nodes: nodes.await?,
+    })
 }
 
 /// Used by the feed: a status without what moves while nothing changes, and what is never shown.
 fn still(mut status: status::ClusterStatus) -> status::ClusterStatus {
     operator::status::steady(&mut status.nodes);
-    status.modules.iter_mut().flat_map(|module| &mut module.nodes).for_each(|on| on.alike.clear());
+    status
+        .modules
+        .iter_mut()
+        .flat_map(|module| &mut module.nodes)
+        .for_each(|on| on.alike.clear());
     status
 }
 
@@ -614,8 +1121,17 @@ struct Feed {
 impl Default for Feed {
     fn default() -> Feed {
         // Greater than what a page had from the daemon before this one, and unlike what it had from another node at a virtual address.
-        let began = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
-        Feed { newest: watch::Sender::new(Newest { number: began, status: None }), wanted: Notify::new() }
+        let began = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_micros() as u64;
+        Feed {
+            newest: watch::Sender::new(Newest {
+                number: began,
+                status: None,
+            }),
+            wanted: Notify::new(),
+        }
     }
 }
 
@@ -625,8 +1141,14 @@ impl Feed {
         let mut seen = self.newest.subscribe();
         self.wanted.notify_one();
         let news = seen.wait_for(|newest| newest.number != number && newest.status.is_some());
-        let news = tokio::time::timeout(patience, news).await.ok().and_then(|news| news.ok().map(|news| news.clone()));
-        news.unwrap_or(Newest { number, status: None })
+        let news = tokio::time::timeout(patience, news)
+            .await
+            .ok()
+            .and_then(|news| news.ok().map(|news| news.clone()));
+        news.unwrap_or(Newest {
+            number,
+            status: None,
+        })
     }
 
     /// For ever: looks while somebody waits.
@@ -640,12 +1162,20 @@ impl Feed {
                 let look = move || {
                     // Before the status: what changes meanwhile is found by the next look.
                     let now = Some(operator::status::sources(&node));
-                    ((now != before).then(|| still(operator::status::brief(&node))), now)
+                    (
+                        (now != before).then(|| still(operator::status::brief(&node))),
+                        now,
+                    )
                 };
-                let Ok((made, now)) = tokio::task::spawn_blocking(look).await else { break };
+                let Ok((made, now)) = tokio::task::spawn_blocking(look).await else {
+                    break;
+                };
                 sources = now;
                 if let Some(made) = made.filter(|made| last.status.as_deref() != Some(made)) {
-                    last = Newest { number: last.number + 1, status: Some(Arc::new(made)) };
+                    last = Newest {
+                        number: last.number + 1,
+                        status: Some(Arc::new(made)),
+                    };
                 }
                 self.newest.send_if_modified(|newest| {
                     let before = std::mem::replace(newest, last.clone());

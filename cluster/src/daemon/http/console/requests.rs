@@ -41,10 +41,19 @@ pub trait Admits: Send + Sync + 'static {
 
     /// Who sends this, if he has that role. Nobody who has not logged in learns anything.
     fn admit(&self, headers: &HeaderMap, from: IpAddr, role: Role) -> Result<Who, HttpFailure> {
-        let session = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
+        let session = headers
+            .get(header::AUTHORIZATION)
+            .and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
         let who = session.and_then(|session| self.who(session));
         let cure = "log in; `understudy console` as root makes a link";
-        let who = who.ok_or_else(|| refuse(StatusCode::UNAUTHORIZED, "cannot answer", "nobody is logged in", cure))?;
+        let who = who.ok_or_else(|| {
+            refuse(
+                StatusCode::UNAUTHORIZED,
+                "cannot answer",
+                "nobody is logged in",
+                cure,
+            )
+        })?;
         self.places().know([from]);
         must_be(&who, role)?;
         Ok(who)
@@ -62,16 +71,32 @@ pub struct Requests<S = Console> {
 
 impl<S: Admits> Default for Requests<S> {
     fn default() -> Self {
-        let settings = || SchemaSettings::draft2020_12().with(|settings| settings.definitions_path = "/components/schemas".into());
-        let (read, written) = (settings().for_deserialize().into_generator(), settings().for_serialize().into_generator());
-        Requests { routes: Router::new(), paths: BTreeMap::new(), read, written }
+        let settings = || {
+            SchemaSettings::draft2020_12()
+                .with(|settings| settings.definitions_path = "/components/schemas".into())
+        };
+        let (read, written) = (
+            settings().for_deserialize().into_generator(),
+            settings().for_serialize().into_generator(),
+        );
+        Requests {
+            routes: Router::new(),
+            paths: BTreeMap::new(),
+            read,
+            written,
+        }
     }
 }
 
 impl<S: Admits> Requests<S> {
     /// Goes on with the same description, for requests that another one answers.
     pub fn of_another<O: Admits>(self) -> Requests<O> {
-        Requests { routes: Router::new(), paths: self.paths, read: self.read, written: self.written }
+        Requests {
+            routes: Router::new(),
+            paths: self.paths,
+            read: self.read,
+            written: self.written,
+        }
     }
 
     /// One more. `role` is the least that it takes; none: no login.
@@ -99,11 +124,21 @@ impl<S: Admits> Requests<S> {
             // First of all: nobody who has not logged in learns anything, or has his words read.
             let who = match role {
                 Some(role) => console.admit(request.headers(), from, role)?,
-                None => Who { name: String::new(), role: Role::Viewer },
+                None => Who {
+                    name: String::new(),
+                    role: Role::Viewer,
+                },
             };
             let Path(of) = of.map_err(|_| nothing_there())?;
             let asked = asked(request, &known).await?;
-            say(&answer(Call { console, who, from, of, asked }).await?)
+            say(&answer(Call {
+                console,
+                who,
+                from,
+                of,
+                asked,
+            })
+            .await?)
         };
         let filter = MethodFilter::try_from(method.clone()).expect("one of HTTP's own methods");
         self.routes = self.routes.route(path, on(filter, handler));
@@ -111,7 +146,13 @@ impl<S: Admits> Requests<S> {
     }
 
     /// The fields that are known of what is asked.
-    fn describe<P, T, A>(&mut self, method: &Method, path: &'static str, role: Option<Role>, about: &str) -> BTreeSet<String>
+    fn describe<P, T, A>(
+        &mut self,
+        method: &Method,
+        path: &'static str,
+        role: Option<Role>,
+        about: &str,
+    ) -> BTreeSet<String>
     where
         P: JsonSchema,
         T: JsonSchema,
@@ -120,7 +161,12 @@ impl<S: Admits> Requests<S> {
         let mut parameters = parameters(&P::json_schema(&mut self.read), "path");
         let mut asked = T::json_schema(&mut self.read);
         let known = fields(&asked).map(|(name, _)| name.clone()).collect();
-        let (verb, name) = (method.as_str().to_lowercase(), path.trim_start_matches("/api/v1/").replace(['{', '}'], "").replace('/', "-"));
+        let (verb, name) = (
+            method.as_str().to_lowercase(),
+            path.trim_start_matches("/api/v1/")
+                .replace(['{', '}'], "")
+                .replace('/', "-"),
+        );
         let mut operation = json!({
             "summary": about,
             "operationId": format!("{verb}-{name}"),
@@ -131,13 +177,18 @@ impl<S: Admits> Requests<S> {
         });
         if *method == Method::POST {
             asked.insert("additionalProperties".into(), false.into());
-            operation["requestBody"] = json!({ "content": { "application/json": { "schema": asked } } });
+            operation["requestBody"] =
+                json!({ "content": { "application/json": { "schema": asked } } });
         } else {
             parameters.extend(self::parameters(&asked, "query"));
         }
         operation["parameters"] = parameters.into();
         if let Some(role) = role {
-            operation["description"] = format!("Takes the role {}.", json!(role).as_str().unwrap_or_default()).into();
+            operation["description"] = format!(
+                "Takes the role {}.",
+                json!(role).as_str().unwrap_or_default()
+            )
+            .into();
             operation["security"] = json!([{ "login": [] }]);
         }
         self.paths.entry(path).or_default().insert(verb, operation);
@@ -167,30 +218,62 @@ impl<S: Admits> Requests<S> {
             },
         });
         // Links between the types' own texts lead nowhere here.
-        let text = description.to_string().replace("[`", "`").replace("`]", "`");
+        let text = description
+            .to_string()
+            .replace("[`", "`")
+            .replace("`]", "`");
         serde_json::from_str(&text).expect("no backtick stands outside of a text")
     }
 }
 
 /// What is asked, apart from the path.
-async fn asked<T: DeserializeOwned>(request: Request, known: &BTreeSet<String>) -> Result<T, HttpFailure> {
+async fn asked<T: DeserializeOwned>(
+    request: Request,
+    known: &BTreeSet<String>,
+) -> Result<T, HttpFailure> {
     if request.method() != Method::POST {
-        let Query(asked) = Query::try_from_uri(request.uri())
-            .map_err(|why| Failure::new(FailureKind::Usage, "cannot understand the request", why.body_text(), "see docs/console.md"))?;
+        let Query(asked) = Query::try_from_uri(request.uri()).map_err(|why| {
+            Failure::new(
+                FailureKind::Usage,
+                "cannot understand the request",
+                why.body_text(),
+                "see docs/console.md",
+            )
+        })?;
         return Ok(asked);
     }
     let body = Bytes::from_request(request, &()).await;
-    let body = body.map_err(|why| refuse(why.status(), "cannot read the request", why.body_text(), "send less"))?;
+    let body = body.map_err(|why| {
+        refuse(
+            why.status(),
+            "cannot read the request",
+            why.body_text(),
+            "send less",
+        )
+    })?;
     // Whoever writes `dryrun` does not want it done.
-    if let Some(strange) = parse::<Map<String, Value>>(&body)?.keys().find(|name| !known.contains(*name)) {
+    if let Some(strange) = parse::<Map<String, Value>>(&body)?
+        .keys()
+        .find(|name| !known.contains(*name))
+    {
         let why = format!("there is no field `{strange}` here");
-        return Err(Failure::new(FailureKind::Usage, "cannot understand the request", why, "see docs/console.md; nothing was done").into());
+        return Err(Failure::new(
+            FailureKind::Usage,
+            "cannot understand the request",
+            why,
+            "see docs/console.md; nothing was done",
+        )
+        .into());
     }
     parse(&body)
 }
 
 fn fields(schema: &schemars::Schema) -> impl Iterator<Item = (&String, &Value)> {
-    schema.get("properties").and_then(Value::as_object).into_iter().flatten()
+    schema
+        .get("properties")
+        .and_then(Value::as_object)
+        .into_iter()
+        .flatten()
 }
 
 /// The fields of a type as parameters.
@@ -201,7 +284,12 @@ fn parameters(schema: &schemars::Schema, place: &str) -> Vec<Value> {
 
 /// There is something of that name, but not by this method.
 pub async fn unknown_method() -> HttpFailure {
-    refuse(StatusCode::METHOD_NOT_ALLOWED, "cannot answer", "this is not asked by that method", "see docs/console.md")
+    refuse(
+        StatusCode::METHOD_NOT_ALLOWED,
+        "cannot answer",
+        "this is not asked by that method",
+        "see docs/console.md",
+    )
 }
 
 #[cfg(test)]
@@ -215,6 +303,9 @@ mod tests {
         }
         let written = std::fs::read_to_string(path).unwrap_or_default();
         let written = serde_json::from_str(&written).unwrap_or(serde_json::Value::Null);
-        assert!(written == current, "docs/openapi.json is not what the console answers: UNDERSTUDY_BLESS=1 writes it");
+        assert!(
+            written == current,
+            "docs/openapi.json is not what the console answers: UNDERSTUDY_BLESS=1 writes it"
+        );
     }
 }

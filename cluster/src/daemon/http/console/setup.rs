@@ -59,7 +59,12 @@ fn failed(why: impl std::fmt::Display) -> Failure {
 }
 
 fn unfit(why: impl Into<String>) -> Failure {
-    Failure::new(FailureKind::Usage, WHAT, why, "correct that; nothing was changed")
+    Failure::new(
+        FailureKind::Usage,
+        WHAT,
+        why,
+        "correct that; nothing was changed",
+    )
 }
 
 /// Where the set-up of this configuration begins, or goes on after it was broken off. None: there is nothing to set up.
@@ -67,9 +72,17 @@ pub fn next_step(config: &Path) -> Option<Step> {
     if !config.join(config::load::CLUSTER_FILE).try_exists().ok()? {
         return Some(Step::Server);
     }
-    config::load::module_names(config).ok().filter(Vec::is_empty)?;
-    let alone = config::load_cluster(config).ok().filter(|cluster| cluster.nodes.len() == 1 && cluster.ports.console != 0)?;
-    Some(if alone.quorum.is_some() { Step::Other } else { Step::Witness })
+    config::load::module_names(config)
+        .ok()
+        .filter(Vec::is_empty)?;
+    let alone = config::load_cluster(config)
+        .ok()
+        .filter(|cluster| cluster.nodes.len() == 1 && cluster.ports.console != 0)?;
+    Some(if alone.quorum.is_some() {
+        Step::Other
+    } else {
+        Step::Witness
+    })
 }
 
 /// Serves it from `step` on, until the browser has been told what came of `start`, which finds all ports free.
@@ -84,9 +97,18 @@ pub fn serve(
     init: Init,
     start: impl FnOnce(Option<Joined>) -> Result<Started, Failure>,
 ) -> Result<Started, Failure> {
-    let keys: Keys = KeyRing::new(vec![Key::generate().map_err(failed)?]).expect("one key is a ring").into();
-    let certificate =
-        certificate::make(&keys, "set-up", &[], &invite::this_machine(1), &[address.to_string()], SystemTime::now()).map_err(failed)?;
+    let keys: Keys = KeyRing::new(vec![Key::generate().map_err(failed)?])
+        .expect("one key is a ring")
+        .into();
+    let certificate = certificate::make(
+        &keys,
+        "set-up",
+        &[],
+        &invite::this_machine(1),
+        &[address.to_string()],
+        SystemTime::now(),
+    )
+    .map_err(failed)?;
     let address = SocketAddr::new(address, Ports::default().console);
     let listener = TcpListener::bind(address).map_err(|why| failed(format!("{address}: {why}")))?;
     let (asking, asked) = bounded(1);
@@ -99,32 +121,55 @@ pub fn serve(
         began: Instant::now(),
         places: PortSlots::new(limits::CONSOLE, limits::CONSOLE_EACH),
         turns: Arc::new(Semaphore::new(1)),
-        state: Mutex::new(State { shown: Progress { schema: SCHEMA, step, ..Progress::default() }, inviting: None, joined: None }),
+        state: Mutex::new(State {
+            shown: Progress {
+                schema: SCHEMA,
+                step,
+                ..Progress::default()
+            },
+            inviting: None,
+            joined: None,
+        }),
         start: asking,
     });
     let runtime = super::super::runtime().map_err(failed)?;
     let _entered = runtime.enter();
     // These two are described with the daemon's.
-    let entry = Requests::default().with(&Method::POST, "/api/v1/login", None, "", log_in).with(
-        &Method::GET,
-        "/api/v1/me",
-        Some(Role::Admin),
-        "",
-        me,
+    let entry = Requests::default()
+        .with(&Method::POST, "/api/v1/login", None, "", log_in)
+        .with(&Method::GET, "/api/v1/me", Some(Role::Admin), "", me);
+    let service = with_page(requests(entry).routes, console.clone())
+        .into_make_service_with_connect_info::<SocketAddr>();
+    let tls = RustlsAcceptor::new(certificate.shared().map_err(failed)?)
+        .handshake_timeout(limits::HANDSHAKE);
+    let gate = Gate {
+        places: console.places.clone(),
+        by_answer: false,
+    };
+    let listening = runtime.spawn(
+        server(listener, tls.acceptor(gate))
+            .map_err(failed)?
+            .serve(service),
     );
-    let service = with_page(requests(entry).routes, console.clone()).into_make_service_with_connect_info::<SocketAddr>();
-    let tls = RustlsAcceptor::new(certificate.shared().map_err(failed)?).handshake_timeout(limits::HANDSHAKE);
-    let gate = Gate { places: console.places.clone(), by_answer: false };
-    let listening = runtime.spawn(server(listener, tls.acceptor(gate)).map_err(failed)?.serve(service));
     let url = format!("https://{address}/#{}", console.login.link(Duration::ZERO));
-    tell(&ConsoleLink { schema: SCHEMA, url, fingerprint: certificate.fingerprint(), authority: String::new() });
+    tell(&ConsoleLink {
+        schema: SCHEMA,
+        url,
+        fingerprint: certificate.fingerprint(),
+        authority: String::new(),
+    });
     let browser = loop {
         if let Ok(browser) = asked.recv_timeout(LOOK) {
             break browser;
         }
         if console.began.elapsed() > limits::SET_UP {
             let cure = "say `understudy console` again; if the other server has joined already, `systemctl enable --now understudy` before";
-            return Err(Failure::new(FailureKind::TimedOut, WHAT, "it was not finished within an hour", cure));
+            return Err(Failure::new(
+                FailureKind::TimedOut,
+                WHAT,
+                "it was not finished within an hour",
+                cure,
+            ));
         }
         console.state.lock().look();
     };
@@ -143,15 +188,28 @@ pub fn serve(
 impl State {
     /// Takes in what has happened to the invitation, and ends it in time, whether or not a page asks.
     fn look(&mut self) {
-        let Some((host, since)) = &self.inviting else { return };
+        let Some((host, since)) = &self.inviting else {
+            return;
+        };
         let shown = &mut self.shown;
-        let outcome = host.wait(Duration::ZERO, |news: &InvitationNews| shown.trouble = news.trouble().map(|(_, _, text)| text));
+        let outcome = host.wait(Duration::ZERO, |news: &InvitationNews| {
+            shown.trouble = news.trouble().map(|(_, _, text)| text)
+        });
         match outcome {
-            Err(failure) if failure.kind == FailureKind::TimedOut && since.elapsed() < crate::net::limits::INVITATION => return,
+            Err(failure)
+                if failure.kind == FailureKind::TimedOut
+                    && since.elapsed() < crate::net::limits::INVITATION =>
+            {
+                return;
+            }
             Err(failure) => shown.trouble = Some(failure.why),
             Ok(newcomer) => {
                 tracing::info!(name = newcomer.name, addresses = ?newcomer.addresses, "has joined");
-                shown.step = if shown.invitation.as_ref().is_some_and(|open| open.witness) { Step::Other } else { Step::Start };
+                shown.step = if shown.invitation.as_ref().is_some_and(|open| open.witness) {
+                    Step::Other
+                } else {
+                    Step::Start
+                };
             }
         }
         (self.inviting, shown.invitation) = (None, None);
@@ -171,8 +229,20 @@ impl Admits for SetUp {
 pub(super) fn requests(before: Requests<SetUp>) -> Requests<SetUp> {
     let admin = Some(Role::Admin);
     before
-        .with(&Method::GET, "/api/v1/setup", admin, "Before there is a daemon: how far the set-up is", progress)
-        .with(&Method::POST, "/api/v1/setup/init", admin, "Before there is a daemon: makes a cluster of this server", init)
+        .with(
+            &Method::GET,
+            "/api/v1/setup",
+            admin,
+            "Before there is a daemon: how far the set-up is",
+            progress,
+        )
+        .with(
+            &Method::POST,
+            "/api/v1/setup/init",
+            admin,
+            "Before there is a daemon: makes a cluster of this server",
+            init,
+        )
         .with(
             &Method::POST,
             "/api/v1/setup/invite",
@@ -180,28 +250,62 @@ pub(super) fn requests(before: Requests<SetUp>) -> Requests<SetUp> {
             "Before there is a daemon: invites a machine, and ends the invitation before",
             invite,
         )
-        .with(&Method::POST, "/api/v1/setup/join", admin, "Before there is a daemon: follows an invitation", join)
-        .with(&Method::POST, "/api/v1/setup/start", admin, "Ends the set-up: starts the daemon, or the witness", start)
+        .with(
+            &Method::POST,
+            "/api/v1/setup/join",
+            admin,
+            "Before there is a daemon: follows an invitation",
+            join,
+        )
+        .with(
+            &Method::POST,
+            "/api/v1/setup/start",
+            admin,
+            "Ends the set-up: starts the daemon, or the witness",
+            start,
+        )
 }
 
 type Asked<T> = Call<Nothing, T, SetUp>;
 
-async fn log_in(Call { console, from, asked, .. }: Asked<Credentials>) -> Result<LoggedIn, HttpFailure> {
-    let found = asked.link.and_then(|word| console.login.by_link(&word, console.began.elapsed()));
+async fn log_in(
+    Call {
+        console,
+        from,
+        asked,
+        ..
+    }: Asked<Credentials>,
+) -> Result<LoggedIn, HttpFailure> {
+    let found = asked
+        .link
+        .and_then(|word| console.login.by_link(&word, console.began.elapsed()));
     let_in(found, from, &console.keys, &Users::default())
 }
 
 async fn me(Call { who, .. }: Asked<Nothing>) -> Result<Me, HttpFailure> {
-    Ok(Me { schema: SCHEMA, who, node: invite::this_machine(1), consoles: Vec::new() })
+    Ok(Me {
+        schema: SCHEMA,
+        who,
+        node: invite::this_machine(1),
+        consoles: Vec::new(),
+    })
 }
 
 async fn progress(Call { console, .. }: Asked<Nothing>) -> Result<Progress, HttpFailure> {
-    in_turn(&console.turns.clone(), move || console.state.lock().shown.clone()).await
+    in_turn(&console.turns.clone(), move || {
+        console.state.lock().shown.clone()
+    })
+    .await
 }
 
 /// One at a time, and only at one of these steps.
 async fn order<T: Send + 'static>(
-    Call { console, from, asked, .. }: Asked<T>,
+    Call {
+        console,
+        from,
+        asked,
+        ..
+    }: Asked<T>,
     verb: &'static str,
     steps: &'static [Step],
     work: impl FnOnce(&SetUp, &mut State, T) -> Outcome + Send + 'static,
@@ -228,9 +332,14 @@ async fn init(call: Asked<NewCluster>) -> Result<Progress, HttpFailure> {
     order(call, "init", &[Step::Server], |console, state, new| {
         // It could not be corrected in a browser.
         if let Some(address) = new.addresses.iter().find(|&&address| {
-            address.is_loopback() || address.is_unspecified() || address.is_multicast() || TcpListener::bind((address, 0)).is_err()
+            address.is_loopback()
+                || address.is_unspecified()
+                || address.is_multicast()
+                || TcpListener::bind((address, 0)).is_err()
         }) {
-            return Err(unfit(format!("{address} is no address of this server that another one could reach")));
+            return Err(unfit(format!(
+                "{address} is no address of this server that another one could reach"
+            )));
         }
         (console.init)(new).map(|()| state.shown.step = Step::Witness)
     })
@@ -238,35 +347,85 @@ async fn init(call: Asked<NewCluster>) -> Result<Progress, HttpFailure> {
 }
 
 async fn invite(call: Asked<Invite>) -> Result<Progress, HttpFailure> {
-    order(call, "invite", &[Step::Witness, Step::Other], |console, state, Invite { witness }| {
-        // The one before has the port.
-        (state.inviting, state.shown.invitation, state.shown.trouble) = (None, None, None);
-        let host = Host::open(&console.config, &console.run, if witness { InvitedAs::Witness } else { InvitedAs::Node }, None, false)?;
-        state.shown.invitation = Some(Invitation { witness, to: host.address_in_words(), code: host.code().to_string() });
-        state.inviting = Some((host, Instant::now()));
-        Ok(())
-    })
+    order(
+        call,
+        "invite",
+        &[Step::Witness, Step::Other],
+        |console, state, Invite { witness }| {
+            // The one before has the port.
+            (state.inviting, state.shown.invitation, state.shown.trouble) = (None, None, None);
+            let host = Host::open(
+                &console.config,
+                &console.run,
+                if witness {
+                    InvitedAs::Witness
+                } else {
+                    InvitedAs::Node
+                },
+                None,
+                false,
+            )?;
+            state.shown.invitation = Some(Invitation {
+                witness,
+                to: host.address_in_words(),
+                code: host.code().to_string(),
+            });
+            state.inviting = Some((host, Instant::now()));
+            Ok(())
+        },
+    )
     .await
 }
 
 async fn join(call: Asked<Join>) -> Result<Progress, HttpFailure> {
-    order(call, "join", &[Step::Server], |console, state, Join { to, code, node: name }| {
-        if name.as_ref().is_some_and(|name| !config::is_name(name)) {
-            return Err(unfit("a server's name has letters, digits, `.`, `_` and `-`"));
-        }
-        let (to, code) = (invite::host_at(&to).map_err(unfit)?, code.parse().map_err(unfit)?);
-        state.joined =
-            Some(guest::join(&JoinOptions { to, code, name, addresses: Vec::new(), config: console.config.clone(), replace: false })?);
-        state.shown.step = Step::Start;
-        Ok(())
-    })
+    order(
+        call,
+        "join",
+        &[Step::Server],
+        |console,
+         state,
+         Join {
+             to,
+             code,
+             node: name,
+         }| {
+            if name.as_ref().is_some_and(|name| !config::is_name(name)) {
+                return Err(unfit(
+                    "a server's name has letters, digits, `.`, `_` and `-`",
+                ));
+            }
+            let (to, code) = (
+                invite::host_at(&to).map_err(unfit)?,
+                code.parse().map_err(unfit)?,
+            );
+            state.joined = Some(guest::join(&JoinOptions {
+                to,
+                code,
+                name,
+                addresses: Vec::new(),
+                config: console.config.clone(),
+                replace: false,
+            })?);
+            state.shown.step = Step::Start;
+            Ok(())
+        },
+    )
     .await
 }
 
 async fn start(call: Asked<Nothing>) -> Result<Started, HttpFailure> {
-    let twice =
-        || Failure::new(FailureKind::Refused, "cannot start", "that was ordered before", "see what `understudy console` has printed");
+    let twice = || {
+        Failure::new(
+            FailureKind::Refused,
+            "cannot start",
+            "that was ordered before",
+            "see what `understudy console` has printed",
+        )
+    };
     let (browser, told) = oneshot::channel();
-    order(call, "start", &[Step::Start], move |console, _, _| console.start.try_send(browser).map_err(|_| twice())).await?;
+    order(call, "start", &[Step::Start], move |console, _, _| {
+        console.start.try_send(browser).map_err(|_| twice())
+    })
+    .await?;
     Ok(told.await.map_err(|_| twice())??)
 }

@@ -8,12 +8,17 @@ use std::time::Instant;
 
 /// Few places, so that they are soon taken.
 fn few() -> Doors {
-    Doors { public: PortSlots::new(4, 2), ..Doors::default() }
+    Doors {
+        public: PortSlots::new(4, 2),
+        ..Doors::default()
+    }
 }
 
 fn from(ip: &str, to: SocketAddr) -> TcpStream {
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
-    socket.bind(&SocketAddr::new(ip.parse().unwrap(), 0).into()).unwrap();
+    socket
+        .bind(&SocketAddr::new(ip.parse().unwrap(), 0).into())
+        .unwrap();
     socket.connect(&to.into()).unwrap();
     socket.set_read_timeout(Some(PATIENCE)).unwrap();
     socket.into()
@@ -52,7 +57,9 @@ fn a_slow_client_loses_its_oldest_connection_and_no_other_ones() {
     assert!(!turned_away(connect(address)));
     assert!(turned_away(slow.remove(0)), "to make room for the third");
     assert_eq!(doors.public.refused(), 1);
-    other.write_all(b"GET /health/pg HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
+    other
+        .write_all(b"GET /health/pg HTTP/1.1\r\nHost: x\r\n\r\n")
+        .unwrap();
     assert_eq!(super::whole(other).2, "OK");
     // Put out by time.
     let mut rest = Vec::new();

@@ -3,7 +3,9 @@
 use super::super::metrics::text;
 use crate::api::status::CheckStatus;
 use crate::daemon::Snapshot;
-use crate::daemon::http::metrics::{AddressFigures, Connections, Figures, ModuleFigures, PeerFigures};
+use crate::daemon::http::metrics::{
+    AddressFigures, Connections, Figures, ModuleFigures, PeerFigures,
+};
 use crate::failover::Readiness;
 use crate::heartbeat::{LinkState, Presence};
 use fsrepl::node::api::Resync;
@@ -16,21 +18,42 @@ fn from<T: serde::de::DeserializeOwned>(value: &serde_json::Value) -> T {
 }
 
 fn mirror() -> ModuleFigures {
-    let mut shown = Snapshot::plain("mirror", "PRIM", Readiness::Ready, "in sync with node2", "in_sync");
+    let mut shown = Snapshot::plain(
+        "mirror",
+        "PRIM",
+        Readiness::Ready,
+        "in sync with node2",
+        "in_sync",
+    );
     shown.data = Some("uptodate".into());
     shown.serves = true;
     shown.failover_on = true;
     shown.can_fail_over.now = true;
-    let check = |(name, ok): (&str, Option<bool>)| CheckStatus { name: name.into(), ok, ..CheckStatus::default() };
-    shown.checks = [("sql", Some(true)), ("disk", Some(false)), ("new", None)].map(check).to_vec();
-    shown.resync =
-        Some(Resync { bytes_total: 100, bytes_done: 40, files_total: 3, files_done: 1, rate_bytes_per_second: 12, ..Resync::default() });
+    let check = |(name, ok): (&str, Option<bool>)| CheckStatus {
+        name: name.into(),
+        ok,
+        ..CheckStatus::default()
+    };
+    shown.checks = [("sql", Some(true)), ("disk", Some(false)), ("new", None)]
+        .map(check)
+        .to_vec();
+    shown.resync = Some(Resync {
+        bytes_total: 100,
+        bytes_done: 40,
+        files_total: 3,
+        files_done: 1,
+        rate_bytes_per_second: 12,
+        ..Resync::default()
+    });
     ModuleFigures {
         name: "pg".into(),
         shown,
         age: Some(Duration::from_millis(1500)),
         restarts: 2,
-        addresses: vec![AddressFigures { address: "10.0.0.100".into(), held: true }],
+        addresses: vec![AddressFigures {
+            address: "10.0.0.100".into(),
+            held: true,
+        }],
         replicates: true,
         engine: Some(from(&json!({
             "directory": "/var/lib/secret",
@@ -69,9 +92,16 @@ fn figures() -> Figures {
         peers: vec![PeerFigures {
             name: "node2".into(),
             presence: Presence::Heard,
-            networks: vec![(0, LinkState::Up, Duration::from_millis(20)), (1, LinkState::Down, Duration::from_secs(9))],
+            networks: vec![
+                (0, LinkState::Up, Duration::from_millis(20)),
+                (1, LinkState::Down, Duration::from_secs(9)),
+            ],
         }],
-        connections: vec![Connections { port: "public", open: 1, refused: 6 }],
+        connections: vec![Connections {
+            port: "public",
+            open: 1,
+            refused: 6,
+        }],
     }
 }
 
@@ -115,26 +145,46 @@ fn every_figure_is_told() {
         r#"understudy_network_state{peer="node2",network="1",state="down"} 1"#,
         r#"understudy_heartbeat_silence_seconds{peer="node2",network="1"} 9"#,
     ] {
-        let found = page.lines().any(|found| found == line || found == format!("{line}.0"));
+        let found = page
+            .lines()
+            .any(|found| found == line || found == format!("{line}.0"));
         assert!(found, "{line}\nin\n{page}");
     }
     assert!(page.ends_with("# EOF\n"));
     assert!(!page.contains('/') && !page.contains("secret"), "no paths");
-    assert!(!page.contains("resync_eta_seconds"), "what is not known is not told");
+    assert!(
+        !page.contains("resync_eta_seconds"),
+        "what is not known is not told"
+    );
 }
 
 #[test]
 fn a_name_appears_once_and_every_one_is_documented() {
     let mut all = figures();
     all.modules[0].shown.resync.as_mut().unwrap().eta_seconds = Some(7.0);
-    all.modules[0].engine.as_mut().unwrap().counters.insert("applied".into(), 1);
+    all.modules[0]
+        .engine
+        .as_mut()
+        .unwrap()
+        .counters
+        .insert("applied".into(), 1);
     let page = text(all).unwrap();
     let document = include_str!("../../../../../docs/http.md");
     let mut seen = BTreeSet::new();
-    for (name, kind) in page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')) {
+    for (name, kind) in page
+        .lines()
+        .filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '))
+    {
         assert!(seen.insert(name.to_owned()), "{name} twice");
-        let name = if kind == "counter" { format!("{name}_total") } else { name.to_owned() };
-        assert!(document.contains(&format!("`{name}`")), "docs/http.md does not name {name}");
+        let name = if kind == "counter" {
+            format!("{name}_total")
+        } else {
+            name.to_owned()
+        };
+        assert!(
+            document.contains(&format!("`{name}`")),
+            "docs/http.md does not name {name}"
+        );
     }
     assert!(seen.len() > 30);
 }
@@ -143,5 +193,9 @@ fn a_name_appears_once_and_every_one_is_documented() {
 fn a_name_with_quotes_spoils_nothing() {
     let mut odd = figures();
     odd.peers[0].name = "a\"b\\c\nd".into();
-    assert!(text(odd).unwrap().contains(r#"understudy_peer_heard{peer="a_b_c_d"} 1"#));
+    assert!(
+        text(odd)
+            .unwrap()
+            .contains(r#"understudy_peer_heard{peer="a_b_c_d"} 1"#)
+    );
 }

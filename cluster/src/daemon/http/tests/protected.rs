@@ -29,8 +29,16 @@ fn token(dir: &Path, text: &str, mode: u32) {
 }
 
 fn configured(dir: &Path) -> Http {
-    let [certificate, key, token_file] = ["cert.pem", "key.pem", "token"].map(|name| dir.join(name));
-    Http { tls: Some(Tls { port: 0, certificate, key, token_file }) }
+    let [certificate, key, token_file] =
+        ["cert.pem", "key.pem", "token"].map(|name| dir.join(name));
+    Http {
+        tls: Some(Tls {
+            port: 0,
+            certificate,
+            key,
+            token_file,
+        }),
+    }
 }
 
 fn files() -> (TempDir, rustls::pki_types::CertificateDer<'static>) {
@@ -40,19 +48,36 @@ fn files() -> (TempDir, rustls::pki_types::CertificateDer<'static>) {
     (dir, certificate)
 }
 
-fn client(to: SocketAddr, trusted: &rustls::pki_types::CertificateDer<'static>) -> StreamOwned<ClientConnection, std::net::TcpStream> {
+fn client(
+    to: SocketAddr,
+    trusted: &rustls::pki_types::CertificateDer<'static>,
+) -> StreamOwned<ClientConnection, std::net::TcpStream> {
     let mut roots = RootCertStore::empty();
     roots.add(trusted.clone()).unwrap();
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap();
     let config = config.with_root_certificates(roots).with_no_client_auth();
     let name = ServerName::try_from("node1.example").unwrap();
-    StreamOwned::new(ClientConnection::new(Arc::new(config), name).unwrap(), connect(to))
+    StreamOwned::new(
+        ClientConnection::new(Arc::new(config), name).unwrap(),
+        connect(to),
+    )
 }
 
-fn ask(to: SocketAddr, trusted: &rustls::pki_types::CertificateDer<'static>, path: &str, more: &str) -> (String, String, String) {
+fn ask(
+    to: SocketAddr,
+    trusted: &rustls::pki_types::CertificateDer<'static>,
+    path: &str,
+    more: &str,
+) -> (String, String, String) {
     let mut client = client(to, trusted);
-    write!(client, "GET {path} HTTP/1.1\r\nHost: node1.example\r\n{more}\r\n").unwrap();
+    write!(
+        client,
+        "GET {path} HTTP/1.1\r\nHost: node1.example\r\n{more}\r\n"
+    )
+    .unwrap();
     whole(client)
 }
 
@@ -64,13 +89,29 @@ fn others_are_answered_with_the_token_only() {
     let address = listener.local_addr().unwrap();
     let source = Arc::new(Set::default());
     source.serving("pg", true);
-    let _http = serve(vec![], Some((vec![listener], protected)), source, &Doors::default()).unwrap();
+    let _http = serve(
+        vec![],
+        Some((vec![listener], protected)),
+        source,
+        &Doors::default(),
+    )
+    .unwrap();
     let right = format!("Authorization: Bearer {TOKEN}\r\n");
     for path in ["/metrics", "/api/v1/status"] {
-        assert!(ask(address, &certificate, path, &right).0.contains(" 200 "), "{path}");
-        for wrong in ["", "Authorization: Bearer x\r\n", &format!("Authorization: Basic {TOKEN}\r\n")] {
+        assert!(
+            ask(address, &certificate, path, &right).0.contains(" 200 "),
+            "{path}"
+        );
+        for wrong in [
+            "",
+            "Authorization: Bearer x\r\n",
+            &format!("Authorization: Basic {TOKEN}\r\n"),
+        ] {
             let (line, headers, body) = ask(address, &certificate, path, wrong);
-            assert!(line.contains(" 401 ") && headers.contains("www-authenticate: bearer"), "{path} {wrong:?}: {line}");
+            assert!(
+                line.contains(" 401 ") && headers.contains("www-authenticate: bearer"),
+                "{path} {wrong:?}: {line}"
+            );
             assert!(!body.contains("understudy_") && !body.contains("schema"));
         }
     }
@@ -92,16 +133,27 @@ fn renewed_files_are_taken_in_and_broken_ones_are_not() {
     let mut protected = Protected::of(&configured(dir.path())).unwrap().unwrap();
     let before = protected.config.get_inner();
     protected.renew();
-    assert!(Arc::ptr_eq(&before, &protected.config.get_inner()), "nothing has changed");
+    assert!(
+        Arc::ptr_eq(&before, &protected.config.get_inner()),
+        "nothing has changed"
+    );
     let new = certify(dir.path(), "node1.example");
     token(dir.path(), "another-token-of-some-length", 0o600);
     protected.renew();
     assert!(!Arc::ptr_eq(&before, &protected.config.get_inner()));
-    assert!(protected.token.read().fits(b"Bearer another-token-of-some-length"));
+    assert!(
+        protected
+            .token
+            .read()
+            .fits(b"Bearer another-token-of-some-length")
+    );
     fs::write(dir.path().join("cert.pem"), "").unwrap();
     let good = protected.config.get_inner();
     protected.renew();
-    assert!(Arc::ptr_eq(&good, &protected.config.get_inner()), "what was there stays in use");
+    assert!(
+        Arc::ptr_eq(&good, &protected.config.get_inner()),
+        "what was there stays in use"
+    );
     assert_ne!(old, new);
 }
 
@@ -110,10 +162,22 @@ fn what_cannot_be_used_is_named() {
     assert!(Protected::of(&Http::default()).unwrap().is_none());
     type Spoil = fn(&Path);
     let spoil: [(&str, Spoil); 7] = [
-        ("cert.pem", |dir| fs::remove_file(dir.join("cert.pem")).unwrap()),
-        ("cert.pem", |dir| fs::write(dir.join("cert.pem"), "nothing").unwrap()),
-        ("key.pem", |dir| fs::remove_file(dir.join("key.pem")).unwrap()),
-        ("key.pem", |dir| fs::write(dir.join("key.pem"), rcgen::KeyPair::generate().unwrap().serialize_pem()).unwrap()),
+        ("cert.pem", |dir| {
+            fs::remove_file(dir.join("cert.pem")).unwrap()
+        }),
+        ("cert.pem", |dir| {
+            fs::write(dir.join("cert.pem"), "nothing").unwrap()
+        }),
+        ("key.pem", |dir| {
+            fs::remove_file(dir.join("key.pem")).unwrap()
+        }),
+        ("key.pem", |dir| {
+            fs::write(
+                dir.join("key.pem"),
+                rcgen::KeyPair::generate().unwrap().serialize_pem(),
+            )
+            .unwrap()
+        }),
         ("token", |dir| fs::remove_file(dir.join("token")).unwrap()),
         ("token", |dir| token(dir, "short", 0o600)),
         ("token", |dir| token(dir, TOKEN, 0o644)),
@@ -124,6 +188,9 @@ fn what_cannot_be_used_is_named() {
         let failure = Protected::of(&configured(dir.path())).err().unwrap();
         assert_eq!(failure.kind, fsrepl::report::FailureKind::Usage);
         let (words, path) = (failure.to_string(), dir.path().join(file));
-        assert!(words.contains(path.to_str().unwrap()) && !words.contains(TOKEN), "{words}");
+        assert!(
+            words.contains(path.to_str().unwrap()) && !words.contains(TOKEN),
+            "{words}"
+        );
     }
 }

@@ -31,9 +31,17 @@ impl Actor {
 
     /// A unit that was killed may be started again by systemd, unless it is stopped as well.
     pub(super) fn after_force(&mut self) {
-        let Some(Launch::Unit(unit)) = self.launch() else { return };
-        let Some(systemd) = &self.spec.systemd else { return };
-        if let Err(why) = self.begin(ProcessPurpose::Stop, systemd.control(&["stop"], &unit), &CallContext::default()) {
+        let Some(Launch::Unit(unit)) = self.launch() else {
+            return;
+        };
+        let Some(systemd) = &self.spec.systemd else {
+            return;
+        };
+        if let Err(why) = self.begin(
+            ProcessPurpose::Stop,
+            systemd.control(&["stop"], &unit),
+            &CallContext::default(),
+        ) {
             self.say(why);
             self.begin_sweep(true);
         }
@@ -55,10 +63,18 @@ impl Actor {
                     self.say("the start script still runs: it is asked to end");
                     signal_session(start, Signal::TERM);
                 }
-                self.call(ProcessPurpose::Stop, vec![self.spec.folder.join(stop).into_os_string()], context);
+                self.call(
+                    ProcessPurpose::Stop,
+                    vec![self.spec.folder.join(stop).into_os_string()],
+                    context,
+                );
             }
             Some(Launch::Unit(unit)) => match &self.spec.systemd {
-                Some(systemd) => self.call(ProcessPurpose::Stop, systemd.control(&["stop"], &unit), context),
+                Some(systemd) => self.call(
+                    ProcessPurpose::Stop,
+                    systemd.control(&["stop"], &unit),
+                    context,
+                ),
                 None => self.stopped(),
             },
         }
@@ -75,7 +91,10 @@ impl Actor {
     }
 
     pub(super) fn of(&self, purpose: ProcessPurpose) -> Option<ProcessIdentity> {
-        self.watched.iter().find(|watched| watched.purpose == purpose).map(|watched| watched.identity)
+        self.watched
+            .iter()
+            .find(|watched| watched.purpose == purpose)
+            .map(|watched| watched.identity)
     }
 
     /// Calls a stop script; what cannot even be called leads to killing.
@@ -111,7 +130,11 @@ impl Actor {
     /// Scripts that hang, with all that they started. A start script that has ended leaves the application, which is not one.
     pub(super) fn kill_scripts(&mut self) {
         let log = &self.spec.log;
-        for script in self.watched.iter_mut().filter(|watched| watched.purpose != ProcessPurpose::Main && !watched.killed) {
+        for script in self
+            .watched
+            .iter_mut()
+            .filter(|watched| watched.purpose != ProcessPurpose::Main && !watched.killed)
+        {
             say(log, format!("{} does not end: it is killed", script.name));
             signal_session(script.identity, Signal::KILL);
             script.killed = true;
@@ -121,10 +144,18 @@ impl Actor {
     fn call_with_force(&mut self, context: &CallContext) {
         match self.launch() {
             Some(Launch::Scripts { stop, .. }) => {
-                self.call(ProcessPurpose::Force, vec![self.spec.folder.join(stop).into_os_string()], context);
+                self.call(
+                    ProcessPurpose::Force,
+                    vec![self.spec.folder.join(stop).into_os_string()],
+                    context,
+                );
             }
             Some(Launch::Unit(unit)) => match &self.spec.systemd {
-                Some(systemd) => self.call(ProcessPurpose::Force, systemd.control(&["kill", "--signal=SIGKILL"], &unit), context),
+                Some(systemd) => self.call(
+                    ProcessPurpose::Force,
+                    systemd.control(&["kill", "--signal=SIGKILL"], &unit),
+                    context,
+                ),
                 None => self.stopped(),
             },
             Some(Launch::Run(_)) | None => {}
@@ -155,7 +186,11 @@ impl Actor {
     pub(super) fn begin_sweep(&mut self, thorough: bool) {
         self.enter(ApplicationStage::Killing);
         (self.sweeping, self.wake) = (true, None);
-        let mut leaders: Vec<ProcessIdentity> = self.watched.iter().map(|watched| watched.identity).collect();
+        let mut leaders: Vec<ProcessIdentity> = self
+            .watched
+            .iter()
+            .map(|watched| watched.identity)
+            .collect();
         leaders.extend(self.leader.filter(|leader| !leaders.contains(leader)));
         let unit = match self.launch() {
             Some(Launch::Unit(unit)) if std::mem::take(&mut self.ask_at_the_end) => Some(unit),
@@ -164,9 +199,17 @@ impl Actor {
         let (spec, orders) = (self.spec.clone(), self.orders.clone());
         let work = move || {
             // The application's thread may be over.
-            let _ = orders.send(ApplicationOrder::Swept(end(&spec, &leaders, unit.as_deref(), thorough)));
+            let _ = orders.send(ApplicationOrder::Swept(end(
+                &spec,
+                &leaders,
+                unit.as_deref(),
+                thorough,
+            )));
         };
-        if let Err(error) = thread::Builder::new().name("app-kill".to_owned()).spawn(work) {
+        if let Err(error) = thread::Builder::new()
+            .name("app-kill".to_owned())
+            .spawn(work)
+        {
             self.swept(Some(format!("no thread to kill it: {error}")));
         }
     }
@@ -174,7 +217,9 @@ impl Actor {
     pub(super) fn swept(&mut self, left: Option<String>) {
         self.sweeping = false;
         self.output.drain();
-        let Some(left) = left else { return self.stopped() };
+        let Some(left) = left else {
+            return self.stopped();
+        };
         self.enter(ApplicationStage::Broken);
         // The next attempt is a whole one.
         self.forced = false;
@@ -193,11 +238,20 @@ impl Actor {
 }
 
 /// Kills; who or what is still there.
-fn end(spec: &Spec, leaders: &[ProcessIdentity], unit: Option<&str>, thorough: bool) -> Option<String> {
+fn end(
+    spec: &Spec,
+    leaders: &[ProcessIdentity],
+    unit: Option<&str>,
+    thorough: bool,
+) -> Option<String> {
     if let (Some(systemd), None) = (&spec.systemd, unit) {
         systemd.kill_scope(spec.module());
     }
-    let directories = if thorough { &spec.environment.directories[..] } else { &[] };
+    let directories = if thorough {
+        &spec.environment.directories[..]
+    } else {
+        &[]
+    };
     let left = sweep(leaders, directories, &*spec.spared, &spec.log);
     if !left.is_empty() {
         return Some(describe(&left));
