@@ -35,8 +35,6 @@ pub enum Column {
     Before,
     /// `ours` with `ack = fsync`.
     Fsync,
-    /// `fsync` with requests over io_uring.
-    Ring,
     /// `ours` with `ack = async`.
     Async,
     /// Another program that does the same job.
@@ -54,7 +52,6 @@ impl Column {
             Column::Ours => "ours",
             Column::Before => "before",
             Column::Fsync => "fsync",
-            Column::Ring => "ring",
             Column::Async => "async",
             Column::Peer => "peer",
         }
@@ -64,12 +61,7 @@ impl Column {
     pub fn needs_engine(self) -> bool {
         matches!(
             self,
-            Column::Fuse
-                | Column::Ours
-                | Column::Before
-                | Column::Fsync
-                | Column::Ring
-                | Column::Async
+            Column::Fuse | Column::Ours | Column::Before | Column::Fsync | Column::Async
         )
     }
 }

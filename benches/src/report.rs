@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use std::fmt::Write as _;
 
-const COLUMNS: [Column; 10] = [
+const COLUMNS: [Column; 9] = [
     Column::Plain,
     Column::Fuse,
     Column::Raw,
@@ -17,7 +17,6 @@ const COLUMNS: [Column; 10] = [
     Column::Before,
     Column::Ours,
     Column::Fsync,
-    Column::Ring,
     Column::Async,
     Column::Peer,
 ];

@@ -72,7 +72,7 @@ impl Rig {
     /// Makes directories and hosts and starts the engines that `columns` need.
     pub fn new(context: &Setting, bench: &str, columns: &[Column], needs: Needs) -> Result<Rig> {
         let root = context.base.join(bench);
-        let pairs = [OURS, BEFORE, FSYNC, RING, ASYNC];
+        let pairs = [OURS, BEFORE, FSYNC, ASYNC];
         let replicas = pairs.iter().flat_map(|side| {
             [
                 side.column.name().to_owned() + "-a",
@@ -180,7 +180,6 @@ impl Rig {
             Column::Ours => "ours-a",
             Column::Before => "before-a",
             Column::Fsync => "fsync-a",
-            Column::Ring => "ring-a",
             Column::Async => "async-a",
             Column::Peer => "peer-a",
         })
@@ -288,13 +287,6 @@ const FSYNC: Side = Side {
     nodes: ["fsync-primary", "fsync-secondary"],
     replica: "fsync-b",
 };
-const RING: Side = Side {
-    port: 7403,
-    column: Column::Ring,
-    ack: "fsync",
-    nodes: ["ring-primary", "ring-secondary"],
-    replica: "ring-b",
-};
 const ASYNC: Side = Side {
     port: 7404,
     column: Column::Async,
@@ -378,17 +370,6 @@ impl Mounted {
             .expect("the server is taken in drop only")
     }
 
-    fn has_queues(&self) -> bool {
-        let mut threads = fs::read_dir(format!("/proc/{}/task", self.pid()))
-            .into_iter()
-            .flatten()
-            .flatten();
-        threads.any(|thread| {
-            fs::read_to_string(thread.path().join("comm"))
-                .is_ok_and(|name| name.starts_with("fuse-cpu"))
-        })
-    }
-
     /// Process id of the engine.
     pub fn pid(&self) -> u32 {
         self.server().pid()
@@ -449,17 +430,7 @@ impl Pair {
         if rig.regime() == Regime::LowLatency {
             command.arg("--low-latency");
         }
-        let ring = side.column == Column::Ring;
-        command.env(
-            "UNDERSTUDY_FUSE_TRANSPORT",
-            if ring { "io_uring" } else { "device" },
-        );
-        let mounted = Mounted::start(rig, "the primary", command, side.nodes[0], dir)?;
-        ensure!(
-            !ring || mounted.has_queues(),
-            "this kernel has no FUSE over io_uring: leave column `ring` out by --columns"
-        );
-        Ok(mounted)
+        Mounted::start(rig, "the primary", command, side.nodes[0], dir)
     }
 
     /// Empties the replica: the next start copies everything. No pair may run.

@@ -84,13 +84,6 @@ pub const KEY_FILE: u64 = 64 * 1024;
 pub const KEYS: usize = 16;
 /// Threads that serve FUSE requests, beyond one each core.
 pub const FUSE_THREADS_EXTRA: usize = 2;
-/// Requests that are served at once over io_uring, shared out among the processors: a thread each, and a buffer of [`FUSE_MAX_WRITE`] that
-/// costs what is used of it.
-pub const FUSE_RING_ENTRIES: usize = 128;
-/// Of those, for one processor at least and at most. More wait in the kernel.
-pub const FUSE_QUEUE_ENTRIES: (usize, usize) = (8, 32);
-/// For a processor on which the engine may not run: mostly one that could be plugged in, and is not.
-pub const FUSE_QUEUE_ELSEWHERE: usize = 2;
 /// Threads for flushes that no request's thread can be spared for.
 pub const FLUSH_THREADS: usize = 8;
 /// Flushes that wait for those threads; beyond, the request's thread flushes itself.

@@ -15,8 +15,6 @@ use std::time::{Duration, Instant};
 /// How long an engine may take for what should be prompt (start, connect, end). Generous:
 /// the machine may be busy; scenarios that measure time do so themselves.
 pub const PATIENCE: Duration = Duration::from_secs(20);
-/// Options of `mount`.
-pub const IO_URING: [&str; 2] = ["--fuse-transport", "io_uring"];
 
 /// A line of standard output: `{"event":"ready"}` or a change of state.
 #[derive(Clone, Debug, PartialEq, Eq)]

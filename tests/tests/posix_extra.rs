@@ -22,7 +22,7 @@ struct Both {
 }
 
 impl Both {
-    fn new(lab: &std::sync::Arc<Lab>, options: &[&str]) -> Both {
+    fn new(lab: &std::sync::Arc<Lab>) -> Both {
         let host = lab.host("a");
         let (plain, mounted) = (host.dir.join("plain"), host.dir.join("mounted"));
         for dir in [&plain, &mounted] {
@@ -30,7 +30,6 @@ impl Both {
         }
         let engine = Start::new(&host, "mount", &mounted)
             .args(["--passthrough", "--insecure"])
-            .args(options)
             .spawn();
         engine.wait_ready();
         // Ordinary users must be able to reach both.
@@ -64,18 +63,13 @@ impl Both {
     }
 }
 
-/// Over the device, and over io_uring.
+/// Runs `body` as a scenario with a plain and a mounted directory.
 fn both(name: &str, body: fn(&Both)) {
-    for (name, options) in [
-        (name.to_owned(), &[][..]),
-        (format!("{name}-ring"), &tests::engine::IO_URING),
-    ] {
-        scenario(&name, LIMIT, move |lab| {
-            let mut both = Both::new(lab, options);
-            body(&both);
-            both.engine.stop();
-        });
-    }
+    scenario(name, LIMIT, move |lab| {
+        let mut both = Both::new(lab);
+        body(&both);
+        both.engine.stop();
+    });
 }
 
 #[test]

@@ -62,7 +62,6 @@ impl Load for Write4k {
             Column::Raw,
             Column::Ours,
             Column::Fsync,
-            Column::Ring,
         ]
     }
 
@@ -136,13 +135,7 @@ impl Load for Writers4 {
     }
 
     fn columns(&self) -> &'static [Column] {
-        &[
-            Column::Plain,
-            Column::Fuse,
-            Column::Ours,
-            Column::Fsync,
-            Column::Ring,
-        ]
+        &[Column::Plain, Column::Fuse, Column::Ours, Column::Fsync]
     }
 
     fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
@@ -190,13 +183,7 @@ impl Load for SeqWrite {
     }
 
     fn columns(&self) -> &'static [Column] {
-        &[
-            Column::Plain,
-            Column::Fuse,
-            Column::Ours,
-            Column::Fsync,
-            Column::Ring,
-        ]
+        &[Column::Plain, Column::Fuse, Column::Ours, Column::Fsync]
     }
 
     fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
@@ -267,7 +254,6 @@ impl Load for Fdatasync {
             Column::Raw,
             Column::Ours,
             Column::Fsync,
-            Column::Ring,
         ]
     }
 

@@ -75,7 +75,6 @@ impl Load for Pgbench {
                 Column::Fuse,
                 Column::Ours,
                 Column::Fsync,
-                Column::Ring,
                 Column::Peer,
             ]
         }
@@ -194,7 +193,7 @@ impl Load for Recovery {
     }
 
     fn columns(&self) -> &'static [Column] {
-        &[Column::Plain, Column::Fuse, Column::Fsync, Column::Ring]
+        &[Column::Plain, Column::Fuse, Column::Fsync]
     }
 
     fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {

@@ -54,30 +54,12 @@ impl Load for Tree {
                 Aim::ours(UNTAR, Reference::To(Column::Fuse), Bound::AtLeast(0.5)),
                 Aim::ours(FIND, Reference::To(Column::Fuse), Bound::AtLeast(0.9)),
                 Aim::ours(REMOVE, Reference::To(Column::Fuse), Bound::AtLeast(0.45)),
-                Aim {
-                    column: Column::Ring,
-                    ..Aim::ours(UNTAR, Reference::To(Column::Plain), Bound::AtLeast(0.5))
-                },
-                Aim {
-                    column: Column::Ring,
-                    ..Aim::ours(FIND, Reference::To(Column::Plain), Bound::AtLeast(0.45))
-                },
-                Aim {
-                    column: Column::Ring,
-                    ..Aim::ours(REMOVE, Reference::To(Column::Plain), Bound::AtLeast(0.4))
-                },
             ]
         }
     }
 
     fn columns(&self) -> &'static [Column] {
-        &[
-            Column::Plain,
-            Column::Fuse,
-            Column::Ours,
-            Column::Fsync,
-            Column::Ring,
-        ]
+        &[Column::Plain, Column::Fuse, Column::Ours, Column::Fsync]
     }
 
     fn prepare(&mut self, rig: &mut Rig, _: Column) -> Result<()> {
@@ -206,7 +188,6 @@ impl Load for Create {
             Column::Raw,
             Column::Ours,
             Column::Fsync,
-            Column::Ring,
         ]
     }
 

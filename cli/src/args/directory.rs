@@ -72,14 +72,6 @@ pub struct MountArgs {
     /// Keep the processor awake while replicating: faster answers, more power
     #[arg(long)]
     pub low_latency: bool,
-    /// How the kernel hands requests over: `device`, or `io_uring` where it can (Linux 6.14)
-    #[arg(
-        long,
-        value_name = "WAY",
-        default_value = "device",
-        env = "UNDERSTUDY_FUSE_TRANSPORT"
-    )]
-    pub fuse_transport: fsrepl::node::options::Transport,
     /// Allow idmapped mounts of the directory, for containers with users of their own (Linux 6.12)
     #[arg(long)]
     pub idmap: bool,

@@ -32,7 +32,6 @@ fn options(args: &MountArgs, global: &Global) -> Result<MountOptions, Failure> {
         alone: args.alone,
         exclude: args.exclude.clone(),
         low_latency: args.low_latency,
-        fuse_transport: args.fuse_transport,
         idmap: args.idmap,
         peer_timeout: args.peer_timeout,
         resync_max_rate: args.resync_max_rate.unwrap_or(0),

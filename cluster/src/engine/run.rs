@@ -165,7 +165,6 @@ fn primary(
         alone: true,
         exclude: spec.exclude.clone(),
         low_latency: spec.low_latency,
-        fuse_transport: spec.fuse_transport,
         idmap: spec.idmap,
         peer_timeout: spec.profile.degrade,
         passthrough: false,

@@ -61,8 +61,6 @@ pub struct EngineSpec {
     /// Keep a CPU's sleep states out of the write path.
     pub low_latency: bool,
     #[serde(default)]
-    pub fuse_transport: fsrepl::node::options::Transport,
-    #[serde(default)]
     pub idmap: bool,
     /// Most bytes per second of a resync.
     pub resync_max_rate: Option<u64>,

@@ -57,8 +57,6 @@ pub trait ReplicationSink: Send + Sync {
     fn submit<'a>(&self, done: Done, make: &dyn Fn(Option<u32>) -> Option<Op<'a>>) -> Seq;
     /// Lets this thread complete everybody's acknowledgements until none is expected.
     fn help(&self);
-    /// The same for a thread that has to hand its own answer over: exactly until that is there. Whoever makes `answered` true unparks it.
-    fn help_until(&self, answered: &dyn Fn() -> bool);
     /// Whether an acknowledgement means stable storage.
     fn stable(&self) -> bool;
     /// Ends the session, if there is one: what comes now is for the next resync. In words, and stable.

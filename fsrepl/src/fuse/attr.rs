@@ -73,7 +73,7 @@ pub fn file_type(mode: u32) -> FileType {
 }
 
 /// Device number in the kernel's 32-bit form.
-pub fn rdev(dev: u64) -> u32 {
+fn rdev(dev: u64) -> u32 {
     let (major, minor) = (rustix::fs::major(dev), rustix::fs::minor(dev));
     (minor & 0xff) | (major << 8) | ((minor & !0xff) << 12)
 }

@@ -1,9 +1,9 @@
-//! Requests that come over /dev/fuse: each method hands one to [`Bridge`] or its volume, and the answer back, from whichever thread has
-//! it. The only file that knows the `fuser` crate's trait.
+//! The implementation of `fuser`'s [`Filesystem`] trait. Each method passes a request to [`Bridge`]
+//! or its volume; the thread that completes the request sends the reply.
 
 use super::attr::{self, absent, attr, errno, file_type, timespec};
 use super::direct::Direct;
-use super::{Bridge, Transfer, Transport};
+use super::{Bridge, Transfer};
 use crate::apply::{Caller, CopyEnd, Found, New, Wish};
 use crate::id::ObjectId;
 use crate::limits::{FLUSH_QUEUE, FLUSH_THREADS, FUSE_MAX_WRITE, KERNEL_TTL};
@@ -50,8 +50,6 @@ pub(super) struct Device {
     bridge: Arc<Bridge>,
     flushers: Flushers,
     direct: Arc<Direct>,
-    /// The kernel is asked to send its requests over io_uring instead.
-    ring: bool,
 }
 
 fn id(ino: INodeNo) -> ObjectId {
@@ -66,8 +64,10 @@ fn caller(request: &Request) -> Caller {
     }
 }
 
+/// Enters a debug-level span that identifies the request by the kernel's request number.
 fn span(request: &Request, ino: INodeNo) -> tracing::span::EnteredSpan {
-    super::span(request.unique().0, id(ino), request.pid())
+    let (unique, object, pid) = (request.unique().0, id(ino), request.pid());
+    tracing::debug_span!("request", unique, %object, pid).entered()
 }
 
 fn transfer(ino: INodeNo, offset: u64, flags: OpenFlags) -> Transfer {
@@ -109,12 +109,11 @@ fn answer_xattr(size: u32, reply: ReplyXattr, get: impl FnOnce(&mut [u8]) -> Sys
 }
 
 impl Device {
-    pub(super) fn new(bridge: Arc<Bridge>, threads: usize, ring: bool) -> std::io::Result<Device> {
+    pub(super) fn new(bridge: Arc<Bridge>, threads: usize) -> std::io::Result<Device> {
         Ok(Device {
             direct: Arc::new(Direct::new(&bridge)?),
             flushers: Flushers::new(threads),
             bridge,
-            ring,
         })
     }
 
@@ -137,15 +136,6 @@ impl Device {
 
 impl Filesystem for Device {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
-        let ring = self.ring
-            && config
-                .add_capabilities(InitFlags::FUSE_OVER_IO_URING)
-                .is_ok();
-        let _ = self.bridge.transport.set(if ring {
-            Transport::IoUring
-        } else {
-            Transport::Device
-        });
         if self.bridge.idmap
             && config
                 .add_capabilities(InitFlags::FUSE_ALLOW_IDMAP)
@@ -155,10 +145,7 @@ impl Filesystem for Device {
                 "idmapped mounts of this directory will be refused, all else works: they need Linux 6.12 or newer"
             );
         }
-        for wanted in WANTED
-            .into_iter()
-            .filter(|wanted| !ring || *wanted != InitFlags::FUSE_ASYNC_DIO)
-        {
+        for wanted in WANTED {
             if config.add_capabilities(wanted).is_err() {
                 tracing::debug!(?wanted, "this kernel does not offer it");
             }

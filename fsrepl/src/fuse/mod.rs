@@ -1,10 +1,12 @@
-//! What the kernel's FUSE requests mean, however they arrive. [`Bridge`] has what FUSE needs beyond a call of [`Volume`]; `device.rs`
-//! decodes what comes over /dev/fuse, `ring.rs` what comes over io_uring, and `session.rs` mounts.
+//! The FUSE front end of a [`Volume`].
+//!
+//! `session.rs` mounts and unmounts, and `device.rs` adapts the requests that `fuser` decodes.
+//! [`Bridge`] maintains the kernel's caches and lookup counts. It is shared, because a request may
+//! complete on a different thread from the one that received it.
 
 mod attr;
 mod device;
 mod direct;
-mod ring;
 mod session;
 
 pub use session::{Mounted, mount};
@@ -20,31 +22,6 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, OnceLock};
 
-/// How requests get from the kernel to the engine.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Transport {
-    /// Read from /dev/fuse, by any thread.
-    #[default]
-    Device,
-    /// Over io_uring, on the processor that they come from; over the device where the kernel cannot.
-    IoUring,
-}
-
-impl std::str::FromStr for Transport {
-    type Err = String;
-
-    fn from_str(word: &str) -> Result<Self, String> {
-        match word {
-            "device" => Ok(Transport::Device),
-            "io_uring" => Ok(Transport::IoUring),
-            _ => Err(format!(
-                "unknown transport `{word}`: use `device` or `io_uring`"
-            )),
-        }
-    }
-}
-
 /// A volume as the kernel sees it.
 struct Bridge {
     volume: Arc<Volume>,
@@ -52,8 +29,6 @@ struct Bridge {
     idmap: bool,
     /// There before the first request.
     kernel: OnceLock<Notifier>,
-    /// What the kernel has agreed to, likewise.
-    transport: OnceLock<Transport>,
 }
 
 /// Where a read or a write goes.
@@ -63,11 +38,6 @@ struct Transfer {
     offset: u64,
     /// The file is open with O_DIRECT.
     direct: bool,
-}
-
-/// Whatever is logged meanwhile names the request, by the kernel's number for it. With `UNDERSTUDY_LOG=debug`; else it costs nothing.
-fn span(unique: u64, object: ObjectId, pid: u32) -> tracing::span::EnteredSpan {
-    tracing::debug_span!("request", unique, %object, pid).entered()
 }
 
 impl Bridge {

@@ -1,8 +1,7 @@
 //! Mounting over the directory, and leaving it again.
 
+use super::Bridge;
 use super::device::Device;
-use super::ring::{self, Queues};
-use super::{Bridge, Transport};
 use crate::apply::Volume;
 use crate::limits::FUSE_THREADS_EXTRA;
 use crate::sys::{self, Sys};
@@ -25,7 +24,7 @@ use std::time::{Duration, Instant};
 pub struct Mounted {
     dir: PathBuf,
     device: String,
-    abort: Sys<Arc<OwnedFd>>,
+    abort: Sys<OwnedFd>,
     serving: Option<JoinHandle<io::Result<()>>>,
 }
 
@@ -35,61 +34,36 @@ fn threads() -> usize {
 }
 
 /// Mounts `volume` over `dir` and serves it. With `idmap`, idmapped mounts may be made of it.
-pub fn mount(
-    volume: Arc<Volume>,
-    dir: &Path,
-    wanted: Transport,
-    idmap: bool,
-) -> io::Result<Mounted> {
-    let instead =
-        |why: &io::Error| tracing::warn!("requests come over /dev/fuse, which is as safe: {why}");
-    let count = (wanted == Transport::IoUring)
-        .then(|| ring::enable().inspect_err(instead).ok())
-        .flatten();
+pub fn mount(volume: Arc<Volume>, dir: &Path, idmap: bool) -> io::Result<Mounted> {
     let bridge = Arc::new(Bridge {
         volume,
         idmap,
         kernel: OnceLock::new(),
-        transport: OnceLock::new(),
     });
     let root = bridge.volume.objects.root();
     let connection = attach(dir, flags_of(root)?, &context_of(root))?;
-    serve(bridge, connection, dir, count).inspect_err(|_| {
+    serve(bridge, connection, dir).inspect_err(|_| {
         // Nobody would answer: the directory must not stay covered.
         let _ = rustix::mount::unmount(dir, UnmountFlags::DETACH);
     })
 }
 
-/// With `count`, over so many queues of io_uring if the kernel agrees.
-fn serve(
-    bridge: Arc<Bridge>,
-    connection: OwnedFd,
-    dir: &Path,
-    count: Option<u16>,
-) -> io::Result<Mounted> {
+/// Completes the FUSE handshake on `connection` and starts the request threads.
+fn serve(bridge: Arc<Bridge>, connection: OwnedFd, dir: &Path) -> io::Result<Mounted> {
     // Nobody is asked, who could not answer yet.
     let top = statx(CWD, dir, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE)?;
     let device = format!("{}:{}", top.stx_dev_major, top.stx_dev_minor);
-    let abort = abort_switch(top.stx_dev_minor).map(Arc::new);
+    let abort = abort_switch(top.stx_dev_minor);
     let mut config = Config::default();
     config.n_threads = Some(threads());
     config.clone_fd = true;
-    let requests = Device::new(bridge.clone(), threads(), count.is_some() && abort.is_ok())?;
-    let session = Session::from_fd(requests, connection.try_clone()?, SessionACL::All, config)?;
+    let requests = Device::new(bridge.clone(), threads())?;
+    let session = Session::from_fd(requests, connection, SessionACL::All, config)?;
     // Set once only, and before anything is served.
     let _ = bridge.kernel.set(session.notifier());
-    let mut queues = None;
-    if let (Some(count), Some(Transport::IoUring)) = (count, bridge.transport.get()) {
-        queues = Some(Queues::start(bridge, connection, abort.clone()?, count)?);
-        tracing::info!(queues = count, "requests come over io_uring");
-    }
     let serving = std::thread::Builder::new()
         .name("fuse".into())
-        .spawn(move || {
-            let ended = session.run();
-            queues.iter().for_each(|queues| queues.close());
-            ended
-        })?;
+        .spawn(move || session.run())?;
     Ok(Mounted {
         dir: dir.to_path_buf(),
         device,
@@ -216,7 +190,7 @@ impl Mounted {
     /// Ends the connection in the kernel: copies of the mount in other mount namespaces would keep it
     /// for ever. Who still uses one of them gets errors.
     pub fn abort(&self) -> io::Result<()> {
-        rustix::io::write(self.abort.clone()?, b"1")?;
+        rustix::io::write(self.abort.as_ref().map_err(|err| *err)?, b"1")?;
         Ok(())
     }
 
@@ -259,7 +233,6 @@ mod tests {
                 mount(
                     Arc::new(Volume::new(Objects::new(root).unwrap(), Default::default())),
                     temp.path(),
-                    Transport::Device,
                     false,
                 )
                 .unwrap()

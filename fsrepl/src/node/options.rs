@@ -1,7 +1,6 @@
 //! What an engine is started with.
 
 use crate::arbiter::Arbiter;
-pub use crate::fuse::Transport;
 pub use crate::replica::Ack;
 pub use crate::replica::write_order::WriteOrder;
 use crate::report::Failure;
@@ -80,7 +79,6 @@ pub struct MountOptions {
     pub exclude: Vec<String>,
     /// Hold `/dev/cpu_dma_latency` at 0 while replicating.
     pub low_latency: bool,
-    pub fuse_transport: Transport,
     /// Idmapped mounts may be made of it.
     pub idmap: bool,
     /// Silence after which the secondary counts as lost.

@@ -50,13 +50,8 @@ fn passthrough(
     report: &Reporter,
 ) -> Outcome {
     let volume = Arc::new(volume(options, tree, None)?);
-    let mut mounted = fuse::mount(
-        volume.clone(),
-        tree.path(),
-        options.fuse_transport,
-        options.idmap,
-    )
-    .map_err(|why| failed(&options.dir, why))?;
+    let mut mounted = fuse::mount(volume.clone(), tree.path(), options.idmap)
+        .map_err(|why| failed(&options.dir, why))?;
     report(EngineEvent::Ready);
     while stop.wait(LAZY_TIMES).is_none() && !mounted.is_over() {
         volume
@@ -363,13 +358,7 @@ fn mount(
     let (options, dir) = (&shared.options, tree.path().to_owned());
     let failed = |why: std::io::Error| failed(&options.dir, why);
     let over = Arc::new(Over::lay(&dir, options.places.aside(&options.name))?);
-    let mounted = fuse::mount(
-        shared.volume.clone(),
-        &dir,
-        options.fuse_transport,
-        options.idmap,
-    )
-    .map_err(failed)?;
+    let mounted = fuse::mount(shared.volume.clone(), &dir, options.idmap).map_err(failed)?;
     over.keep_replica(mounted.device())?;
     let (telling, looking, wake) = (shared.clone(), shared.clone(), stop.sender());
     let hidden = open_hidden(tree)?;

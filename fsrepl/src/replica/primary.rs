@@ -87,8 +87,6 @@ pub struct Counters {
 pub struct Primary {
     stream: Mutex<Stream>,
     reader: Mutex<Option<FrameReader<Source>>>,
-    /// Threads that wait for their own answer: one of them reads on when the reader has its own.
-    waiting: Mutex<Vec<std::thread::Thread>>,
     in_flight: Mutex<InFlight<Done>>,
     expected: AtomicUsize,
     acked: AtomicU64,
@@ -137,7 +135,6 @@ impl Primary {
                 after: Vec::new(),
             }),
             reader: Mutex::new(None),
-            waiting: Mutex::default(),
             in_flight: Mutex::default(),
             expected: AtomicUsize::new(0),
             acked: AtomicU64::new(0),
@@ -755,28 +752,7 @@ impl ReplicationSink for Primary {
     }
 
     fn help(&self) {
-        self.read_until(&|| false);
-    }
-
-    fn help_until(&self, answered: &dyn Fn() -> bool) {
-        if answered() {
-            return;
-        }
-        let me = std::thread::current();
-        // Before it tries to read: a reader that is in its way finds it here when it leaves.
-        self.waiting.lock().push(me.clone());
-        loop {
-            self.read_until(answered);
-            if answered() {
-                break;
-            }
-            std::thread::park();
-        }
-        let mut waiting = self.waiting.lock();
-        waiting.retain(|thread| thread.id() != me.id());
-        if let Some(next) = waiting.first().filter(|_| self.expected.load(SeqCst) > 0) {
-            next.unpark();
-        }
+        self.read_expected();
     }
 
     fn stable(&self) -> bool {

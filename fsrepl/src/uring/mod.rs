@@ -8,8 +8,6 @@
 //! third may call [`Link::shutdown`], which ends both at once. That is how a peer that went
 //! silent is dropped without asking the threads that wait for it.
 
-#[expect(unsafe_code, reason = "the kernel borrows buffers by address")]
-pub(crate) mod fuse;
 mod plain;
 #[expect(unsafe_code, reason = "the kernel borrows buffers by address")]
 mod ring;

@@ -185,12 +185,12 @@ fn request_len(len: usize) -> u32 {
     len.min(RING_REQUEST) as u32
 }
 
-pub(super) fn checked(result: i32) -> io::Result<usize> {
+fn checked(result: i32) -> io::Result<usize> {
     usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result))
 }
 
 /// Interrupted, or the kernel is short of something for a moment: try again.
-pub(super) fn is_transient(error: &io::Error) -> bool {
+fn is_transient(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error(),
         Some(libc::EINTR | libc::EAGAIN | libc::EBUSY)

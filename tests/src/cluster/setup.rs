@@ -40,8 +40,6 @@ pub struct Setup {
     pub scripted: bool,
     /// When a write is acknowledged.
     pub ack: &'static str,
-    /// FUSE's requests come that way.
-    pub io_uring: bool,
     /// Most bytes per second of a resync.
     pub resync_max_rate: Option<&'static str>,
     /// Modules, alike, each with a directory, an address and a port of its own.
@@ -66,7 +64,6 @@ impl Setup {
         directories: 1,
         scripted: false,
         ack: "memory",
-        io_uring: false,
         resync_max_rate: None,
         modules: 1,
         older: None,
@@ -230,9 +227,6 @@ fn module_toml(setup: &Setup, places: &Places, number: usize) -> String {
         "schema = 1\nkind = \"mirror\"\nnodes = [\"a\", \"b\"]\nack = \"{}\"\n{rate}",
         setup.ack
     );
-    if setup.io_uring {
-        text += "fuse_transport = \"io_uring\"\n";
-    }
     if setup.failback {
         text += "preferred_node = \"a\"\nfailback = true\n";
     }

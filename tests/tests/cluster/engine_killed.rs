@@ -9,15 +9,3 @@ fn the_other_node_takes_over() {
         site.nodes[0].kill("engine")
     });
 }
-
-#[test]
-fn over_io_uring() {
-    moves_to_the_other(
-        "c-engine-ring",
-        Setup {
-            io_uring: true,
-            ..Setup::default()
-        },
-        |_, site| site.nodes[0].kill("engine"),
-    );
-}

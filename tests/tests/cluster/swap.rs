@@ -37,14 +37,3 @@ fn onto_a_node_of_the_last_version_and_back() {
         },
     );
 }
-
-#[test]
-fn over_io_uring() {
-    swap_under_load(
-        "c-swap-ring",
-        Setup {
-            io_uring: true,
-            ..Setup::default()
-        },
-    );
-}

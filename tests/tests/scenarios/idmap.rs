@@ -1,7 +1,6 @@
 //! An idmapped mount of the directory, as a container's volume: root of the container is 100000 outside, and 0 on both disks.
 
 use crate::LIMIT;
-use tests::engine::IO_URING;
 use tests::lab::scenario;
 use tests::pair::Pair;
 
@@ -31,41 +30,39 @@ const ON_DISK: &str = "open 33:0 777\nopen/own 1000:1000 644\nwritten 0:0 777\nc
 /// The kernel names no caller then: taken for root, any user could write into a set-uid program and keep the bit.
 #[test]
 fn owners_are_mapped_and_nobody_gains_a_privilege() {
-    for (name, transport) in [("idmap", &[][..]), ("idmap-ring", &IO_URING[..])] {
-        scenario(name, LIMIT, move |lab| {
-            let mut pair = Pair::prepare(lab);
-            pair.start_with(&[&["--idmap"], transport].concat());
-            let mounted = pair.a.try_run([
-                "perl".as_ref(),
-                "-e".as_ref(),
-                MOUNT.as_ref(),
-                pair.dir_a.as_os_str(),
-            ]);
-            if !mounted.status.success() {
-                return assert!(
-                    pair.primary().stderr().contains("need Linux 6.12"),
-                    "{mounted:?}"
-                );
-            }
-            pair.a.run(["sh", "-c", WORK]);
-            assert!(
-                pair.a
-                    .run(["sh", "-c", LOOK, "/mnt"])
-                    .contains("open/own 101000:101000")
+    scenario("idmap", LIMIT, |lab| {
+        let mut pair = Pair::prepare(lab);
+        pair.start_with(&["--idmap"]);
+        let mounted = pair.a.try_run([
+            "perl".as_ref(),
+            "-e".as_ref(),
+            MOUNT.as_ref(),
+            pair.dir_a.as_os_str(),
+        ]);
+        if !mounted.status.success() {
+            return assert!(
+                pair.primary().stderr().contains("need Linux 6.12"),
+                "{mounted:?}"
             );
-            pair.a.run(["umount", "/mnt"]);
-            assert_eq!(
-                pair.b
-                    .run([
-                        "sh".as_ref(),
-                        "-c".as_ref(),
-                        LOOK.as_ref(),
-                        pair.dir_b.as_os_str()
-                    ])
-                    .trim_end(),
-                ON_DISK
-            );
-            pair.finish();
-        });
-    }
+        }
+        pair.a.run(["sh", "-c", WORK]);
+        assert!(
+            pair.a
+                .run(["sh", "-c", LOOK, "/mnt"])
+                .contains("open/own 101000:101000")
+        );
+        pair.a.run(["umount", "/mnt"]);
+        assert_eq!(
+            pair.b
+                .run([
+                    "sh".as_ref(),
+                    "-c".as_ref(),
+                    LOOK.as_ref(),
+                    pair.dir_b.as_os_str()
+                ])
+                .trim_end(),
+            ON_DISK
+        );
+        pair.finish();
+    });
 }

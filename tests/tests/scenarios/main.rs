@@ -19,7 +19,6 @@ mod followed_then_led;
 mod histories;
 mod idmap;
 mod initial_copy;
-mod io_uring;
 mod kill9_primary;
 mod kill9_secondary;
 mod link_cut_both;

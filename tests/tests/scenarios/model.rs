@@ -66,23 +66,17 @@ impl Space {
 
 #[test]
 fn random_operations_agree() {
-    agree("model", Space::Holes, &[]);
+    agree("model", Space::Holes);
 }
 
 #[test]
 fn random_operations_agree_in_allocated_space() {
-    agree("model-allocated", Space::Allocated, &[]);
+    agree("model-allocated", Space::Allocated);
 }
 
-#[test]
-fn random_operations_agree_over_io_uring() {
-    agree("model-ring", Space::Holes, &tests::engine::IO_URING);
-}
-
-fn agree(name: &'static str, space: Space, options: &'static [&str]) {
+fn agree(name: &'static str, space: Space) {
     scenario(name, LIMIT, move |lab| {
-        let mut pair = Pair::prepare(lab);
-        pair.start_with(options);
+        let pair = Pair::in_sync(lab);
         let hand = readable_hand(lab);
         let plain = lab.dir.join("plain");
         fs::create_dir(&plain).expect("create");

@@ -7,7 +7,7 @@ use crate::config::{
     Boot, CheckKind, Cluster, Module, ModuleKind, Problem, Replicate, limits, load, words,
 };
 use fsrepl::apply::Exclude;
-use fsrepl::node::options::{Ack, Transport};
+use fsrepl::node::options::Ack;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use vip::farm::Settings;
@@ -26,7 +26,7 @@ const COMMON_KEYS: [&str; 10] = [
 ];
 
 /// Keys that only a mirror has.
-const MIRROR_KEYS: [&str; 10] = [
+const MIRROR_KEYS: [&str; 9] = [
     "preferred_node",
     "failback",
     "ack",
@@ -34,7 +34,6 @@ const MIRROR_KEYS: [&str; 10] = [
     "resync_max_rate",
     "keep_budget",
     "low_latency",
-    "fuse_transport",
     "idmap",
     "start_after_power_cut",
 ];
@@ -115,7 +114,6 @@ pub(super) fn read(
         keep_budget: mirror.keep_budget,
         low_latency: mirror.low_latency,
         idmap: mirror.idmap,
-        fuse_transport: mirror.fuse_transport,
         start_after_power_cut: mirror.start_after_power_cut,
         virtual_ips,
         application: load::transpose(application)?,
@@ -184,7 +182,6 @@ struct MirrorKeys {
     keep_budget: Option<u64>,
     low_latency: bool,
     idmap: bool,
-    fuse_transport: Transport,
     start_after_power_cut: bool,
 }
 
@@ -200,7 +197,6 @@ fn mirror(root: &Section<'_>, context: &ModuleContext<'_>) -> Option<MirrorKeys>
             keep_budget: None,
             low_latency: false,
             idmap: false,
-            fuse_transport: Transport::default(),
             start_after_power_cut: false,
         });
     }
@@ -214,13 +210,6 @@ fn mirror(root: &Section<'_>, context: &ModuleContext<'_>) -> Option<MirrorKeys>
         );
     }
     let ack = ack(root);
-    let transports = [
-        ("device", Transport::Device),
-        ("io_uring", Transport::IoUring),
-    ];
-    let fuse_transport = root
-        .get("fuse_transport")
-        .map_or(Some(Transport::default()), |value| value.word(&transports));
     let replicate = replicated(root, context);
     let resync_max_rate = root
         .get("resync_max_rate")
@@ -242,7 +231,6 @@ fn mirror(root: &Section<'_>, context: &ModuleContext<'_>) -> Option<MirrorKeys>
         keep_budget: keep_budget.unwrap_or_default(),
         low_latency: low_latency?,
         idmap: idmap?,
-        fuse_transport: fuse_transport?,
         start_after_power_cut: start_after_power_cut?,
     })
 }

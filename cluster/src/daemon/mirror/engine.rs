@@ -90,7 +90,6 @@ impl Mirror {
             durable: module.ack == fsrepl::node::options::Ack::Disk,
             ack: Some(module.ack),
             low_latency: module.low_latency,
-            fuse_transport: module.fuse_transport,
             idmap: module.idmap,
             // The module's, shared by its directories; 0 would be no limit.
             resync_max_rate: module

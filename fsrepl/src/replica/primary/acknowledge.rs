@@ -10,9 +10,10 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 impl Primary {
-    /// Is the reader while an acknowledgement is expected, unless somebody else is.
-    pub(super) fn read_until(&self, enough: &dyn Fn() -> bool) {
-        while self.expected.load(SeqCst) > 0 && !enough() {
+    /// Reads acknowledgements until none is expected. Returns at once if another thread is
+    /// already reading.
+    pub(super) fn read_expected(&self) {
+        while self.expected.load(SeqCst) > 0 {
             let Some(mut reader) = self.reader.try_lock() else {
                 return;
             };
@@ -20,11 +21,12 @@ impl Primary {
                 return;
             };
             let mut outcome = Ok(());
-            while outcome.is_ok() && self.expected.load(SeqCst) > 0 && !enough() {
+            while outcome.is_ok() && self.expected.load(SeqCst) > 0 {
                 outcome = self.read_some(source);
             }
             self.after_reading(reader, outcome);
-            // Whoever came while we were leaving found us in the way: look again.
+            // Another thread may have failed `try_lock` while we held the lock, so recheck for
+            // pending acknowledgements.
         }
     }
 

@@ -185,8 +185,6 @@ impl ReplicationSink for Pipe {
 
     fn help(&self) {}
 
-    fn help_until(&self, _: &dyn Fn() -> bool) {}
-
     fn stable(&self) -> bool {
         false
     }
