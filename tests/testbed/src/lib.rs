@@ -5,7 +5,10 @@
 
 pub mod host;
 pub mod net;
+mod prerequisite;
 pub mod sql;
+
+pub use prerequisite::skip;
 
 use std::io::{self, Read, Write};
 use std::process::{Child, Command, Output, Stdio};
