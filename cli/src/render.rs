@@ -34,6 +34,12 @@ pub fn replica(status: &Status, now: SystemTime) -> String {
     lines.push(row("peer", status.peer.as_deref().unwrap_or("none")));
     lines.extend(
         status
+            .transport
+            .as_ref()
+            .map(|transport| row("transport", &transport.to_string())),
+    );
+    lines.extend(
+        status
             .resync
             .as_ref()
             .map(|resync| row("resync", &progress(resync))),

@@ -23,6 +23,6 @@ pub mod replica;
 pub mod report;
 pub mod resync;
 pub mod sys;
-pub mod uring;
+pub mod transport;
 pub mod verify;
 pub mod wire;

@@ -171,6 +171,13 @@ pub const RING_ENTRIES: u32 = 4;
 pub const RING_REQUEST: usize = 0x7fff_f000;
 /// Sealed bytes that wait at most before they are sent, when several operations are sent together.
 pub const STREAM_BATCH: usize = 64 * 1024;
+/// Sealed bytes in the send queue at which writers block. The last frame appended may exceed it,
+/// and one batch of the same size may be in transmission.
+pub const SEND_QUEUE_BYTES: usize = 256 * 1024;
+/// Longest time for which a write that was acknowledged early waits to be sent with later ones.
+pub const SEND_DELAY: Duration = Duration::from_millis(20);
+/// Batches that one writer sends before it hands the send queue over to its background thread.
+pub const INLINE_SENDS: usize = 4;
 /// Entries of a directory in one frame of a resync.
 pub const RESYNC_NAMES: usize = 512;
 /// Bytes of names and of symbolic links' targets in such a frame: with one entry more, and what describes them,

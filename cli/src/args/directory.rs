@@ -2,7 +2,7 @@
 
 use super::{address, budget, duration, name, pattern, rate};
 use clap::Args;
-use fsrepl::node::options::Ack;
+use fsrepl::node::options::{Ack, Transport};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -72,6 +72,9 @@ pub struct MountArgs {
     /// Keep the processor awake while replicating: faster answers, more power
     #[arg(long)]
     pub low_latency: bool,
+    /// Socket interface for replication: `io_uring`, which falls back to plain sockets if the kernel refuses it, or `plain`
+    #[arg(long, value_name = "NAME", default_value = "io_uring")]
+    pub transport: Transport,
     /// Allow idmapped mounts of the directory, for containers with users of their own (Linux 6.12)
     #[arg(long)]
     pub idmap: bool,
@@ -112,6 +115,9 @@ pub struct ReceiveArgs {
     /// Give up data in DIR that is no replica of the sender's; without it such a DIR is refused
     #[arg(long)]
     pub discard_local: bool,
+    /// Socket interface for replication: `io_uring`, which falls back to plain sockets if the kernel refuses it, or `plain`
+    #[arg(long, value_name = "NAME", default_value = "io_uring")]
+    pub transport: Transport,
     /// Bytes that the state before a resync may take while the resync runs, 0 to keep none of it [default: half of
     /// what is free]
     #[arg(long, value_name = "SIZE", value_parser = budget)]

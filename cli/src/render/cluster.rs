@@ -182,18 +182,19 @@ fn more(module: &ModuleStatus) -> Vec<String> {
         module
             .resync
             .as_ref()
-            .map(|resync| format!("  resync   {}", progress(resync))),
+            .map(|resync| format!("  resync    {}", progress(resync))),
     );
     if let Some(lag) = module
         .lag
         .or_else(|| module.nodes.iter().find_map(|on| on.congestion))
     {
         lines.push(format!(
-            "  lag      {} on their way, for up to {:.1} s",
+            "  lag       {} on their way, for up to {:.1} s",
             bytes(lag.bytes),
             lag.seconds
         ));
     }
+    lines.extend(transports(module));
     for address in &module.virtual_ips {
         let interface = address
             .interface
@@ -204,16 +205,39 @@ fn more(module: &ModuleStatus) -> Vec<String> {
             .node
             .as_deref()
             .map_or_else(|| "nowhere".into(), |node| format!("on {node}"));
-        lines.push(format!("  address  {}{interface} {place}", address.address));
+        lines.push(format!(
+            "  address   {}{interface} {place}",
+            address.address
+        ));
     }
     if !module.checks.is_empty() {
         let words: Vec<String> = module.checks.iter().map(check).collect();
-        lines.push(format!("  checks   {}", words.join(", ")));
+        lines.push(format!("  checks    {}", words.join(", ")));
     }
     lines.extend(module.kept.iter().map(kept));
     lines.extend(module.consistent.as_ref().map(consistent));
     lines.extend(farm(module));
     lines
+}
+
+/// Formats the replication transport of the reachable nodes; per node, unless both use the same.
+fn transports(module: &ModuleStatus) -> Option<String> {
+    let in_use: Vec<_> = module
+        .nodes
+        .iter()
+        .filter(|on| on.reachable)
+        .filter_map(|on| Some((&on.node, on.transport.as_ref()?)))
+        .collect();
+    let text = match in_use.as_slice() {
+        [] => return None,
+        [(_, first), (_, second)] if first == second => first.to_string(),
+        _ => in_use
+            .iter()
+            .map(|(node, transport)| format!("{node}: {transport}"))
+            .collect::<Vec<_>>()
+            .join("; "),
+    };
+    Some(format!("  transport {text}"))
 }
 
 fn check(check: &crate::model::CheckStatus) -> String {
@@ -240,7 +264,7 @@ fn kept(tree: &KeptTree) -> String {
         .map(|node| format!(" on {node}"))
         .unwrap_or_default();
     format!(
-        "  kept     {} of {}, {}{node}: {}",
+        "  kept      {} of {}, {}{node}: {}",
         tree.id,
         tree.time,
         bytes(tree.bytes),
@@ -255,7 +279,7 @@ fn consistent(state: &Shown) -> String {
         |why| format!("was given up: {why}"),
     );
     format!(
-        "  before   the state of before the resync, of {}, {word}",
+        "  before    the state of before the resync, of {}, {word}",
         state.since
     )
 }
@@ -277,7 +301,7 @@ fn farm(module: &ModuleStatus) -> Option<String> {
         )
     });
     Some(format!(
-        "  servers  {}",
+        "  servers   {}",
         words.collect::<Vec<_>>().join(", ")
     ))
 }

@@ -47,8 +47,8 @@ fn a_healthy_cluster() {
          NODE   STATE   DATA      READY  SINCE  WHY\n  \
          alpha  PRIM    uptodate  yes    3h 2m  in sync with beta [in_sync]\n  \
          beta   SECOND  uptodate  yes    30s    in sync with alpha [in_sync]\n  \
-         address  10.0.0.100/24 (eth0) on alpha\n  \
-         checks   sql passes\n"
+         address   10.0.0.100/24 (eth0) on alpha\n  \
+         checks    sql passes\n"
     );
     assert_eq!(
         cluster::plugin_line(&read(&healthy()), None, now()),
@@ -57,6 +57,32 @@ fn a_healthy_cluster() {
             "UNDERSTUDY OK - db: PRIM on alpha, SECOND on beta | modules=1 critical=0 warning=0"
                 .into()
         )
+    );
+}
+
+#[test]
+fn transport_is_listed_per_node_only_if_the_nodes_differ() {
+    let transport_line = |status: &Value| {
+        let text = cluster(&read(status), now(), false);
+        let line = text.lines().find(|line| line.starts_with("  transport"));
+        line.map(str::to_owned)
+    };
+    let mut status = healthy();
+    assert_eq!(transport_line(&status), None);
+    for node in 0..2 {
+        status["modules"][0]["nodes"][node]["transport"] = json!({ "name": "io_uring" });
+    }
+    assert_eq!(transport_line(&status).unwrap(), "  transport io_uring");
+    status["modules"][0]["nodes"][1]["transport"] =
+        json!({ "name": "plain", "fallback_reason": "denied" });
+    assert_eq!(
+        transport_line(&status).unwrap(),
+        "  transport alpha: io_uring; beta: plain (io_uring is unavailable: denied)"
+    );
+    status["modules"][0]["nodes"][1]["reachable"] = json!(false);
+    assert_eq!(
+        transport_line(&status).unwrap(),
+        "  transport alpha: io_uring"
     );
 }
 
@@ -86,9 +112,9 @@ fn what_is_wrong_is_said_with_what_to_do() {
         "  db runs on alpha. beta does not answer.",
         "  -> There is no second copy now: look at beta. When it is back it catches up by itself.",
         "  beta   (SECOND)  uptodate  no     30s    not heard; was SECOND: in sync with alpha [unreachable]",
-        "  address  10.0.0.100/24 (eth0) nowhere",
-        "  checks   sql FAILS (refused)",
-        "  kept     20260102T030405Z-0a1b2c3d of 2026-01-02T03:04:05Z, 2.0 KiB on beta: /srv/db/x",
+        "  address   10.0.0.100/24 (eth0) nowhere",
+        "  checks    sql FAILS (refused)",
+        "  kept      20260102T030405Z-0a1b2c3d of 2026-01-02T03:04:05Z, 2.0 KiB on beta: /srv/db/x",
         "to look at:",
         "  check sql of db fails: refused",
         "  10.0.0.100/24 of db is on no node",
@@ -174,11 +200,11 @@ fn progress_and_farms_and_colours() {
     status["modules"][0]["farm"] = json!({ "map": { "servers": [{ "name": "alpha", "serving": true, "share": 1.0 }, { "name": "beta", "serving": false, "drained": true, "share": 0.0 }] } });
     let text = cluster(&read(&status), now(), true);
     assert!(
-        text.contains("  resync   content: 1 of 2 files, 50 B of 100 B (50 %)\n"),
+        text.contains("  resync    content: 1 of 2 files, 50 B of 100 B (50 %)\n"),
         "{text}"
     );
     assert!(
-        text.contains("  servers  alpha serves 100 %, beta does not serve 0 % (drained)\n"),
+        text.contains("  servers   alpha serves 100 %, beta does not serve 0 % (drained)\n"),
         "{text}"
     );
     assert!(

@@ -208,6 +208,9 @@ pub struct Standing {
     pub said: Option<String>,
     /// Its engine is connected with the other one.
     pub session: Option<bool>,
+    /// The transport of the replication stream on this node, while its engine is connected.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub transport: Option<fsrepl::transport::TransportStatus>,
     /// With `ack = "fsync"` and `"async"`, while it lasts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub congestion: Option<Lag>,

@@ -37,6 +37,8 @@ pub struct Module {
     pub keep_budget: Option<u64>,
     /// Keep a CPU's sleep states out of the write path.
     pub low_latency: bool,
+    /// The preferred transport for the replication stream.
+    pub transport: fsrepl::transport::Transport,
     /// Idmapped mounts may be made of its directories.
     pub idmap: bool,
     /// A primary that lost its memory in sync starts without its peer (see the failover document).

@@ -155,6 +155,7 @@ pub fn changes(old: &Module, new: &Module) -> Vec<KeyChange> {
     );
     all.option("keep_budget", &old.keep_budget, &new.keep_budget, AfterSwap);
     all.value("low_latency", &old.low_latency, &new.low_latency, AfterSwap);
+    all.value("transport", &old.transport, &new.transport, AfterSwap);
     all.value("idmap", &old.idmap, &new.idmap, AfterSwap);
     all.value(
         "start_after_power_cut",

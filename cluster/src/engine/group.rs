@@ -312,6 +312,11 @@ pub fn together(views: &[View], names: &[String]) -> Option<View> {
         since: speaks.since.clone(),
         serving: views.iter().all(|view| view.serving),
         session: views.iter().all(|view| view.session),
+        // If any engine has fallen back to plain sockets, report that one.
+        transport: views
+            .iter()
+            .filter_map(|view| view.transport.clone())
+            .max_by_key(|transport| transport.fallback_reason.is_some()),
         in_sync: views.iter().all(|view| view.in_sync),
         over: views.iter().any(|view| view.over),
         holding,

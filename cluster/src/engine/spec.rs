@@ -60,6 +60,9 @@ pub struct EngineSpec {
     pub ack: Option<Ack>,
     /// Keep a CPU's sleep states out of the write path.
     pub low_latency: bool,
+    /// The preferred transport for the replication stream.
+    #[serde(default)]
+    pub transport: fsrepl::transport::Transport,
     #[serde(default)]
     pub idmap: bool,
     /// Most bytes per second of a resync.

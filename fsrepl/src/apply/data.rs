@@ -56,8 +56,8 @@ impl Volume {
     /// 3. The outcome gets its number and is sent, under the stream's lock ([`super::ReplicationSink::submit`]).
     /// 4. The mark learns that number: it goes when both disks are known to be past it.
     ///
-    /// `done` is the acknowledgement. It runs here, beneath the object's lock, or in whichever thread reads the secondary's answer
-    /// ([`Volume::help`]), so it must take no lock of an object.
+    /// `done` is the acknowledgement. It runs either here, under the object's lock, or in the thread
+    /// that reads the secondary's acknowledgements, so it must not take an object lock.
     pub fn write(
         &self,
         who: Caller,

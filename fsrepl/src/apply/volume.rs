@@ -55,8 +55,6 @@ pub trait ReplicationSink: Send + Sync {
     /// secondary need not know.
     /// Returns the operation's sequence number, or the highest one given so far where it got none.
     fn submit<'a>(&self, done: Done, make: &dyn Fn(Option<u32>) -> Option<Op<'a>>) -> Seq;
-    /// Lets this thread complete everybody's acknowledgements until none is expected.
-    fn help(&self);
     /// Whether an acknowledgement means stable storage.
     fn stable(&self) -> bool;
     /// Ends the session, if there is one: what comes now is for the next resync. In words, and stable.
@@ -186,13 +184,6 @@ impl Volume {
                 done(Ok(()));
                 0
             }
-        }
-    }
-
-    /// Whoever has asked for a change calls this next: its `done` may wait for an acknowledgement that nobody else reads.
-    pub fn help(&self) {
-        if let Some(sink) = &self.sink {
-            sink.help();
         }
     }
 

@@ -117,19 +117,16 @@ impl Device {
         })
     }
 
-    /// A request whose answer may wait for the secondary: afterwards this thread reads acknowledgements, for everybody.
+    /// Runs a request that modifies the tree. Its reply may be sent later, from another thread.
     fn change(&self, request: &Request, ino: INodeNo, change: impl FnOnce(&Arc<Bridge>)) {
-        let span = span(request, ino);
+        let _span = span(request, ino);
         change(&self.bridge);
-        drop(span);
-        self.bridge.volume.help();
     }
 
     fn flush(&self, request: &Request, ino: INodeNo, data_only: bool, reply: ReplyEmpty) {
         let (volume, span) = (self.bridge.volume.clone(), span(request, ino).exit());
         self.flushers.run(Box::new(move || {
             span.in_scope(|| volume.fsync(id(ino), data_only, end_empty(reply)));
-            volume.help();
         }));
     }
 }

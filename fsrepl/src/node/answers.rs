@@ -9,7 +9,6 @@ use super::estimate::estimate;
 use super::identity::hidden_directory;
 use super::keeping;
 use super::supervise::Shared;
-use crate::apply::ReplicationSink;
 use crate::limits::WATCH_MOST;
 use crate::op::kind;
 use crate::replica::primary::Mode;
@@ -154,6 +153,7 @@ fn watch(shared: &Arc<Shared>, seen: u64, patience: Duration) -> View {
         role: "primary".into(),
         serving: shared.mounted.load(SeqCst),
         session: shared.primary.attached().is_some(),
+        transport: shared.primary.transport(),
         in_sync: shared.primary.mode() == Mode::Mirror && line.state == State::Prim,
         over: shared.fenced.load(SeqCst),
         holding,
@@ -283,6 +283,7 @@ fn status(shared: &Arc<Shared>) -> Status {
         role: "primary".into(),
         directory: shared.options.dir.clone(),
         peer: shared.options.peer(),
+        transport: shared.primary.transport(),
         generation: Some(shared.identity.lock().current),
         ack: Some(format!("{:?}", shared.options.ack).to_lowercase()),
         resync: resync(shared),
@@ -325,7 +326,6 @@ fn sync(shared: &Arc<Shared>) -> Result<Synced, Failure> {
         sender,
     );
     crate::sys::syncfs(&shared.root).map_err(|why| failed(why.to_string()))?;
-    shared.primary.help();
     match answered.recv_timeout(crate::limits::SYNC_PATIENCE) {
         Ok(Ok(())) => Ok(Synced {
             schema: SCHEMA,

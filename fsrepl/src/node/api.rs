@@ -8,6 +8,7 @@ use super::identity::Identity;
 use crate::kept::consistent::{Restored, Shown};
 use crate::kept::{Moving, NewestFile};
 use crate::report::{Cause, Data, Failure, State, Told};
+use crate::transport::TransportStatus;
 use crate::verify::Difference;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -129,6 +130,9 @@ pub struct View {
     pub serving: bool,
     /// Connected to the other engine.
     pub session: bool,
+    /// The transport of the replication stream; `None` while disconnected.
+    #[serde(default)]
+    pub transport: Option<TransportStatus>,
     /// Both have everything.
     pub in_sync: bool,
     /// It was sealed or fenced: it serves nobody any more.
@@ -282,6 +286,8 @@ pub struct Status {
     pub role: String,
     pub directory: PathBuf,
     pub peer: Option<String>,
+    /// The transport of the replication stream; `None` while disconnected.
+    pub transport: Option<TransportStatus>,
     pub state: State,
     pub data: Data,
     pub reason: String,

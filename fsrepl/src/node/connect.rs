@@ -7,11 +7,11 @@ use crate::activity_log::DirtySet;
 use crate::id::{ObjectId, Seq};
 use crate::limits::{CONNECT_TIMEOUT, JOURNAL_SLOTS_MAX};
 use crate::op::{self, Answer, Query, Question, Said, kind};
-use crate::replica::primary::{Primary, Source};
+use crate::replica::primary::Primary;
 use crate::replica::{Hello, Refusal, Welcome};
 use crate::report::Failure;
 use crate::resync::BulkChannel;
-use crate::uring::{self, Link, Use};
+use crate::transport::{self, Link, ReaderThread, Receiver};
 use crate::wire::{self, Channel, Established, FrameReader, HandshakeError, Header, Sealer};
 use std::net::TcpStream;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use uuid::Uuid;
 /// Both connections of a session.
 pub struct Connected {
     /// The ordered connection.
-    pub ordered: (Arc<dyn Link>, Sealer, FrameReader<Source>),
+    pub ordered: (Arc<Link>, Sealer, FrameReader<Receiver>),
     /// The bulk connection.
     pub bulk: Bulk,
     /// What the secondary said.
@@ -121,9 +121,10 @@ pub fn connect(
     note(&welcome).map_err(Fault::Own)?;
     faults::point("session-noted");
     let version = established.version;
-    let ordered = take_over(stream, established, Use::OrderedPrimary)?;
+    let ordered = take_over(options, stream, established, ReaderThread::Fixed)?;
     let (stream, established) = open(options, Channel::Bulk, &Hello::Bulk { session })?;
-    let (link, sealer, reader) = take_over(stream, established, Use::Bulk)?;
+    // Read by the resync, and later by each verify thread.
+    let (link, sealer, reader) = take_over(options, stream, established, ReaderThread::Any)?;
     Ok(Connected {
         ordered,
         bulk: Bulk {
@@ -179,19 +180,25 @@ fn open(
     Ok((stream, established))
 }
 
-type Taken = (Arc<dyn Link>, Sealer, FrameReader<Source>);
+type Taken = (Arc<Link>, Sealer, FrameReader<Receiver>);
 
-fn take_over(stream: TcpStream, established: Established, usage: Use) -> Result<Taken, Fault> {
-    let link = uring::open(stream, usage).map_err(|why| Fault::Unreachable(why.to_string()))?;
-    let reader = FrameReader::new(Source(link.clone()), established.opener);
+fn take_over(
+    options: &MountOptions,
+    stream: TcpStream,
+    established: Established,
+    reader: ReaderThread,
+) -> Result<Taken, Fault> {
+    let (link, receiver) = transport::open(stream, options.transport, reader)
+        .map_err(|err| Fault::Unreachable(err.to_string()))?;
+    let reader = FrameReader::new(receiver, established.opener);
     Ok((link, established.sealer, reader))
 }
 
 /// Questions to the secondary.
 pub struct Bulk {
-    link: Arc<dyn Link>,
+    link: Arc<Link>,
     sealer: Sealer,
-    reader: FrameReader<Source>,
+    reader: FrameReader<Receiver>,
     primary: Option<(Arc<Primary>, u32)>,
 }
 
@@ -202,7 +209,7 @@ impl Bulk {
     }
 
     /// The connection.
-    pub fn link(&self) -> Arc<dyn Link> {
+    pub fn link(&self) -> Arc<Link> {
         self.link.clone()
     }
 
@@ -277,7 +284,7 @@ impl BulkChannel for Bulk {
             }
             while !self
                 .link
-                .readable(Duration::from_millis(100))
+                .wait_readable(Duration::from_millis(100))
                 .map_err(|why| why.to_string())?
             {
                 if !self.alive() {

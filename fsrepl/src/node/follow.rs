@@ -17,12 +17,11 @@ use crate::limits::{LAZY_TIMES, RESYNC_MARKS, SEAL_PATIENCE};
 use crate::objects::{Kind, Lazy, Objects};
 use crate::op::{self, Answer, Query, Question, Said, kind};
 use crate::places::{PortSlot, Quiet};
-use crate::replica::primary::Source;
 use crate::replica::secondary::{Keeper, Session};
 use crate::replica::{Compare, Hello, Refusal};
 use crate::report::{Data, Failure, FailureKind, Reporter, State, StateLine};
 use crate::resync::digest;
-use crate::uring::{self, Link, Use};
+use crate::transport::{self, Link, ReaderThread, Receiver, TransportStatus};
 use crate::verify;
 use crate::wire::{self, Channel, Established, FrameReader, HandshakeError, Header};
 use parking_lot::Mutex;
@@ -52,7 +51,7 @@ struct Current {
     /// There once the connection is established.
     live: Option<Arc<Session>>,
     /// The connection on which it asks: it ends with the session, however silently the primary went.
-    bulk: Option<Arc<dyn Link>>,
+    bulk: Option<Arc<Link>>,
 }
 
 /// A secondary.
@@ -215,6 +214,13 @@ impl Follower {
             .is_some_and(|current| current.live.as_ref().is_some_and(|live| !live.is_over()))
     }
 
+    /// Returns the transport of the current session, if there is one.
+    pub fn transport(&self) -> Option<TransportStatus> {
+        let current = self.current.lock();
+        let session = current.as_ref()?.live.as_ref()?;
+        (!session.is_over()).then(|| session.transport())
+    }
+
     /// Address of the primary, if one is connected.
     pub fn peer(&self) -> Option<String> {
         self.current
@@ -313,7 +319,8 @@ impl Follower {
         stream: TcpStream,
         established: Established,
     ) -> io::Result<()> {
-        let link = uring::open(stream, Use::OrderedSecondary)?;
+        let (link, receiver) =
+            transport::open(stream, self.options.transport, ReaderThread::Fixed)?;
         let objects = self.objects()?;
         let (timeout, exclude, from, loses) = {
             let current = self.current.lock();
@@ -332,7 +339,7 @@ impl Follower {
         let write_order = self.options.write_order.clone();
         let session = Session::new(
             objects,
-            link.clone(),
+            link,
             established.sealer,
             self.clone(),
             Some(self.activity_log.clone()),
@@ -350,7 +357,7 @@ impl Follower {
         let exclude = Exclude::new(&exclude).map_err(io::Error::other)?;
         let pulse = keepalive::start(self.clone(), session.clone(), timeout)?;
         let times = start_times(session.clone())?;
-        let reader = FrameReader::new(Source(link), established.opener);
+        let reader = FrameReader::new(receiver, established.opener);
         let ended = match self.keep_what_loses(&session, &exclude, loses) {
             Ok(()) => session.serve(reader, &self.hidden, exclude),
             Err(why) => session.decline(reader, &why),
@@ -489,18 +496,24 @@ impl Follower {
     }
 
     fn serve_bulk(&self, stream: TcpStream, established: Established) -> io::Result<()> {
-        let link = uring::open(stream, Use::Bulk)?;
+        let (link, receiver) =
+            transport::open(stream, self.options.transport, ReaderThread::Fixed)?;
         if let Some(current) = self.current.lock().as_mut() {
             current.bulk = Some(link.clone());
         }
-        let outcome = self.answer_questions(&link, established);
+        let outcome = self.answer_questions(&link, receiver, established);
         // Whoever waits for an answer must not wait for the end of the session.
         link.shutdown();
         outcome
     }
 
-    fn answer_questions(&self, link: &Arc<dyn Link>, established: Established) -> io::Result<()> {
-        let mut reader = FrameReader::new(Source(link.clone()), established.opener);
+    fn answer_questions(
+        &self,
+        link: &Link,
+        receiver: Receiver,
+        established: Established,
+    ) -> io::Result<()> {
+        let mut reader = FrameReader::new(receiver, established.opener);
         let mut sealer = established.sealer;
         let mut out = Vec::new();
         loop {

@@ -4,6 +4,7 @@ use crate::arbiter::Arbiter;
 pub use crate::replica::Ack;
 pub use crate::replica::write_order::WriteOrder;
 use crate::report::Failure;
+pub use crate::transport::Transport;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::path::PathBuf;
@@ -79,6 +80,8 @@ pub struct MountOptions {
     pub exclude: Vec<String>,
     /// Hold `/dev/cpu_dma_latency` at 0 while replicating.
     pub low_latency: bool,
+    /// The preferred transport for the replication stream.
+    pub transport: Transport,
     /// Idmapped mounts may be made of it.
     pub idmap: bool,
     /// Silence after which the secondary counts as lost.
@@ -125,6 +128,8 @@ pub struct ReceiveOptions {
     pub name: String,
     /// Give up data in `dir` that is no replica of the sender's.
     pub discard_local: bool,
+    /// The preferred transport for the replication stream.
+    pub transport: Transport,
     /// Silence after which the primary counts as lost.
     pub peer_timeout: Duration,
     /// Bytes that the last consistent state may take while a resync runs; 0 for none of it, `None` for the usual part of

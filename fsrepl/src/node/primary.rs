@@ -389,7 +389,6 @@ fn leave(shared: &Arc<Shared>, settled: bool) -> Outcome {
     let table = &shared.volume.objects.table;
     let birth = ObjectId(table.birth_floor().0 - 1);
     shared.primary.request(kind::LEAVE, (birth, 0), sender);
-    // Read by the backstop: whoever helps waits for the secondary's disk however long it takes.
     let there = answered.recv_timeout(LEAVE_TIMEOUT);
     let still = shared.primary.mode() == Mode::Mirror;
     here.map_err(|why| failed(&shared.options.dir, why))?;

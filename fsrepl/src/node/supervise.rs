@@ -11,7 +11,7 @@ use super::options::MountOptions;
 use super::status::StatusCell;
 use super::stop::Wake;
 use crate::activity_log::{ActivityLog, MarkKey};
-use crate::apply::{ReplicationSink, Volume};
+use crate::apply::Volume;
 use crate::arbiter::Arbiter;
 use crate::event_flag::EventFlag;
 use crate::id::ObjectId;
@@ -21,7 +21,7 @@ use crate::limits::{
 };
 use crate::objects::Lazy;
 use crate::op::{Op, kind};
-use crate::replica::mode::{PEER_FAILED, PEER_STILL};
+use crate::replica::mode::PEER_STILL;
 use crate::replica::primary::{Lost, Mode, Primary};
 use crate::replica::{Compare, Refusal, Welcome};
 use crate::report::{Data, Failure, FailureKind, State, StateLine};
@@ -36,10 +36,6 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
-/// Between looks of the reader that serves when no request does.
-const BACKSTOP: Duration = Duration::from_millis(20);
-/// Longest wait for bytes on an idle connection: then it is looked whether there is a new one.
-const BACKSTOP_IDLE: Duration = Duration::from_millis(500);
 /// Why a replica gives up a secondary that follows.
 const DIRECTORY_LOST: &str = "another directory of the module goes on without the secondary";
 /// Code of a loss: the resync stood still.
@@ -173,24 +169,6 @@ pub(super) fn start(
 ) -> std::io::Result<JoinHandle<()>> {
     let housekeeping = shared.clone();
     thread("housekeeping", move || housekeep(&housekeeping))?;
-    let backstop = shared.clone();
-    thread("backstop", move || {
-        let mut before = 0;
-        while !backstop.is_ending() {
-            // Where nothing was sent there is nothing that waits for an answer.
-            let sent = backstop.primary.counters.operations.load(SeqCst);
-            if sent != before || !backstop.primary.rest(BACKSTOP_IDLE) {
-                std::thread::sleep(BACKSTOP);
-            }
-            before = sent;
-            // Never through the stream's lock: who holds it may wait for what is read here.
-            if backstop.primary.is_connected() {
-                // Not without a pause: somebody else may be reading what is there.
-                backstop.primary.read_within(Duration::from_millis(1));
-                backstop.primary.send_left();
-            }
-        }
-    })?;
     thread("supervisor", move || {
         let mut supervisor = Supervisor {
             shared,
@@ -250,7 +228,6 @@ fn take_checkpoint(shared: &Arc<Shared>) -> bool {
         .primary
         .request(kind::SYNC_ALL, (birth, number as u32), sender);
     let here = crate::sys::syncfs(&shared.root);
-    shared.primary.help();
     let there = answered.recv_timeout(CHECKPOINT_PATIENCE);
     let both = matches!(there, Ok(Ok(()))) && mirrored.is_some() && shared.mirrored() == mirrored;
     faults::point("checkpoint");
@@ -409,9 +386,11 @@ impl Supervisor {
             .ongoing
             .nameless
             .store(connected.version >= crate::wire::NAMELESS, SeqCst);
-        shared
-            .primary
-            .attach(self.epoch, connected.version, link, sealer, reader);
+        let primary = &shared.primary;
+        if let Err(err) = primary.attach(self.epoch, connected.version, link, sealer, reader) {
+            tracing::warn!(%err, "cannot start the send thread; retrying the connection");
+            return Ok(());
+        }
         if shared.is_ending() {
             // It was told to end while it connected: nobody else ends this session.
             shared.primary.drop_peer("this node stops", "stopping");
@@ -597,7 +576,6 @@ impl Supervisor {
     }
 
     fn wait_for_mirror(&self, shared: &Arc<Shared>, in_sync: &Receiver<()>) -> Result<(), Failure> {
-        shared.primary.help();
         let (began, mut told) = (Instant::now(), false);
         loop {
             if in_sync.recv_timeout(Duration::from_millis(20)).is_ok() {
@@ -652,11 +630,6 @@ impl Supervisor {
                 shared.primary.release(false);
             }
             return Ok(());
-        }
-        if let ("connection_lost" | "peer_closed", Some(words)) =
-            (lost.code, shared.primary.last_words())
-        {
-            (lost.reason, lost.code) = (words, PEER_FAILED);
         }
         if self.failing.as_ref() != Some(&lost.reason) {
             tracing::warn!(

@@ -1,6 +1,6 @@
 //! The state machine of the primary's replication, as one table. Pure: what happens is told, what follows is
 //! returned; the shell ([`super::primary`]) does it.
-use crate::uring::Flow;
+use crate::transport::Flow;
 use crate::wire::WireError;
 use serde::{Deserialize, Serialize};
 

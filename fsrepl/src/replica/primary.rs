@@ -1,10 +1,12 @@
-//! The primary's side of the ordered connection, run to completion: the thread that applied an operation
-//! seals and sends it, then becomes the connection's reader and completes everybody's acknowledgements until
-//! none is expected. Nothing is handed to another thread on the way of a write.
+//! The primary's side of the ordered connection.
 //!
-//! What must hold: sequence numbers, frame counters and the bytes in the socket are in one order, so all
-//! three happen under the one lock of [`Stream`]. Requests are completed outside of it, but for large writes
-//! that are answered ahead of the secondary.
+//! The thread that applied an operation assigns its sequence number, seals its frames into the
+//! [`SendQueue`], releases the stream lock and flushes the queue. A separate thread reads the
+//! acknowledgements and completes the requests (`acknowledge.rs`).
+//!
+//! Invariant: sequence numbers, frame counters and the bytes in the queue have the same order,
+//! because all three are assigned under the lock of [`Stream`]. Requests are completed outside that
+//! lock, except for large writes that are acknowledged early.
 
 mod acknowledge;
 
@@ -16,24 +18,16 @@ use crate::apply::{Done, ReplicationSink};
 use crate::id::{ObjectId, Seq};
 use crate::limits::{FRAME_PAYLOAD, ORDER_LOOK, STREAM_BATCH};
 use crate::op::{self, Op, kind};
-use crate::uring::Link;
-use crate::wire::{FrameReader, Header, Recv, Sealer, WRITE_ORDER, WireError};
+use crate::transport::{Link, Receiver, SendQueue, TransportStatus};
+use crate::wire::{FrameReader, Header, Sealer, WRITE_ORDER, WireError};
 use crossbeam::channel::Sender;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-
-/// A link as a source of bytes.
-pub struct Source(pub Arc<dyn Link>);
-
-impl Recv for Source {
-    fn recv(&self, into: &mut [u8]) -> io::Result<usize> {
-        self.0.recv(into)
-    }
-}
 
 struct Stream {
     mode: Mode,
@@ -41,9 +35,11 @@ struct Stream {
     seq: Seq,
     /// The highest number given when the session began.
     before: Seq,
-    link: Option<Arc<dyn Link>>,
+    /// `None` while there is no connection.
+    queue: Option<Arc<SendQueue>>,
     sealer: Sealer,
-    out: Vec<u8>,
+    /// Sealed bytes queued since the last immediate flush.
+    unflushed: usize,
     /// Ends of operations that wait for the arbiter.
     held: Vec<Done>,
     /// The loss could not be recorded, or the arbiter refuses: operations end with this.
@@ -65,11 +61,46 @@ impl Stream {
     }
 }
 
-/// A connection that somebody who does not hold the stream may have to end.
+/// The current connection, reachable without the stream lock.
 #[derive(Default)]
-struct Shutting {
-    why: Option<Reason>,
-    link: Option<Arc<dyn Link>>,
+struct Connection {
+    queue: Option<Arc<SendQueue>>,
+    /// The first reason given for closing it.
+    close_reason: Option<Reason>,
+}
+
+/// When a queued operation must be sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Urgency {
+    /// A request waits for it, or a full batch has accumulated.
+    Now,
+    /// It has been acknowledged early, so it may wait briefly for further operations.
+    Soon,
+    /// The caller will flush explicitly.
+    Later,
+}
+
+/// An operation in the send queue. Call [`Queued::dispatch`] after releasing the stream lock.
+#[must_use]
+struct Queued {
+    queue: Option<Arc<SendQueue>>,
+    urgency: Urgency,
+    /// The request, if it is acknowledged early.
+    completed: Option<Done>,
+}
+
+impl Queued {
+    fn dispatch(self) {
+        // Reply first: the application prepares its next request while this one is sent.
+        if let Some(done) = self.completed {
+            done(Ok(()));
+        }
+        match (self.queue, self.urgency) {
+            (Some(queue), Urgency::Now) => queue.flush(),
+            (Some(queue), Urgency::Soon) => queue.flush_soon(),
+            (_, Urgency::Later) | (None, _) => {}
+        }
+    }
 }
 
 /// Counters for status.
@@ -86,18 +117,17 @@ pub struct Counters {
 /// Replication of one module, seen from the node where the application runs.
 pub struct Primary {
     stream: Mutex<Stream>,
-    reader: Mutex<Option<FrameReader<Source>>>,
+    /// The thread that reads the acknowledgements of the latest connection.
+    ack_thread: Mutex<Option<JoinHandle<()>>>,
     in_flight: Mutex<InFlight<Done>>,
-    expected: AtomicUsize,
+    /// Notified after acknowledgements and after a loss. Used with `in_flight`.
+    progress_made: Condvar,
     acked: AtomicU64,
     heard: AtomicU64,
     sent: AtomicU64,
-    /// Why the link is being shut down, when we do it ourselves; and the link, reachable without the stream.
-    shutting: Mutex<Shutting>,
-    /// So many bytes had arrived, and one more, when the secondary told that only small packets do.
-    small: AtomicU64,
-    /// Why the secondary could not go on, in its words.
-    told: Mutex<Option<String>>,
+    connection: Mutex<Connection>,
+    /// TCP bytes acknowledged, plus 1, when an MTU black hole was suspected; 0 if none is.
+    mtu_stall_at: AtomicU64,
     losses: Sender<Lost>,
     /// This node may no longer serve.
     fenced: AtomicBool,
@@ -111,9 +141,6 @@ pub struct Primary {
     unordered: AtomicBool,
     /// Requests that are held up by the stream.
     held_up: AtomicUsize,
-    /// Something answered is not sent yet: the backstop sends it, unless it rests.
-    left: AtomicBool,
-    resting: AtomicBool,
     /// Figures.
     pub counters: Counters,
 }
@@ -127,22 +154,21 @@ impl Primary {
                 epoch: 0,
                 seq: 0,
                 before: 0,
-                link: None,
+                queue: None,
                 sealer: Sealer::insecure(),
-                out: Vec::new(),
+                unflushed: 0,
                 held: Vec::new(),
                 refused: None,
                 after: Vec::new(),
             }),
-            reader: Mutex::new(None),
+            ack_thread: Mutex::new(None),
             in_flight: Mutex::default(),
-            expected: AtomicUsize::new(0),
+            progress_made: Condvar::new(),
             acked: AtomicU64::new(0),
             heard: AtomicU64::new(0),
             sent: AtomicU64::new(0),
-            shutting: Mutex::default(),
-            small: AtomicU64::new(0),
-            told: Mutex::default(),
+            connection: Mutex::default(),
+            mtu_stall_at: AtomicU64::new(0),
             losses,
             fenced: AtomicBool::new(false),
             start: Instant::now(),
@@ -151,8 +177,6 @@ impl Primary {
             write_order,
             unordered: AtomicBool::new(false),
             held_up: AtomicUsize::new(0),
-            left: AtomicBool::new(false),
-            resting: AtomicBool::new(false),
             counters: Counters::default(),
         }
     }
@@ -241,19 +265,25 @@ impl Primary {
     /// The session whose connection is up, if one is.
     pub fn attached(&self) -> Option<u32> {
         let stream = self.stream.lock();
-        stream.link.as_ref().map(|_| stream.epoch)
+        stream.queue.as_ref().map(|_| stream.epoch)
     }
 
     /// Whether the connection of session `epoch` is up, as far as can be seen without waiting for the stream.
     pub fn try_attached(&self, epoch: u32) -> bool {
         self.stream
             .try_lock()
-            .is_none_or(|stream| stream.link.is_some() && stream.epoch == epoch)
+            .is_none_or(|stream| stream.queue.is_some() && stream.epoch == epoch)
     }
 
     /// Whether a connection is up. Waits for nobody.
     pub fn is_connected(&self) -> bool {
-        self.shutting.lock().link.is_some()
+        self.connection.lock().queue.is_some()
+    }
+
+    /// Returns the transport of the current connection, if there is one. Does not block.
+    pub fn transport(&self) -> Option<TransportStatus> {
+        let connection = self.connection.lock();
+        Some(connection.queue.as_ref()?.link().transport())
     }
 
     /// What is done with operations now.
@@ -261,103 +291,115 @@ impl Primary {
         self.stream.lock().mode
     }
 
-    /// A connection is there, in protocol `version`: sync session `epoch` begins. Numbers go on from where they are.
+    /// Starts resync session `epoch` on a new connection that speaks protocol `version`. Sequence
+    /// numbers continue from the previous session.
+    ///
+    /// # Errors
+    /// Fails, without starting a session, if the send queue's thread cannot be started.
     pub fn attach(
-        &self,
+        self: &Arc<Self>,
         epoch: u32,
         version: u16,
-        link: Arc<dyn Link>,
+        link: Arc<Link>,
         sealer: Sealer,
-        reader: FrameReader<Source>,
-    ) -> Seq {
-        *self.reader.lock() = Some(reader);
-        *self.shutting.lock() = Shutting {
-            why: None,
-            link: Some(link.clone()),
-        };
-        *self.told.lock() = None;
-        self.small.store(0, SeqCst);
+        reader: FrameReader<Receiver>,
+    ) -> io::Result<()> {
+        let mut ack_thread = self.ack_thread.lock();
+        // A late acknowledgement of the previous session must not count for this one.
+        if let Some(previous) = ack_thread.take() {
+            let _ = previous.join();
+        }
+        let queue = SendQueue::start(link)?;
+        self.mtu_stall_at.store(0, SeqCst);
         let mut stream = self.stream.lock();
+        *self.connection.lock() = Connection {
+            queue: Some(queue.clone()),
+            close_reason: None,
+        };
         stream.step(Event::Attached(epoch));
         (stream.epoch, stream.before) = (epoch, stream.seq);
-        (stream.link, stream.sealer) = (Some(link), sealer);
+        (stream.queue, stream.sealer) = (Some(queue.clone()), sealer);
         stream.after = self.write_order.others().map(|_| 0).collect();
         self.unordered.store(
             self.write_order.is_shared() && version < WRITE_ORDER,
             SeqCst,
         );
-        stream.out.clear();
+        stream.unflushed = 0;
         self.in_flight.lock().forget();
         let now = self.clock();
         self.heard.store(now, SeqCst);
         self.sent.store(now, SeqCst);
         self.acked.store(stream.seq, SeqCst);
-        stream.seq
+        let primary = self.clone();
+        let spawned = std::thread::Builder::new()
+            .name("acks".into())
+            .spawn(move || primary.read_acks(&queue, reader));
+        match spawned {
+            Ok(thread) => *ack_thread = Some(thread),
+            Err(err) => {
+                let reason = format!("cannot start the acknowledgement thread: {err}");
+                self.lose(&mut stream, (reason, "internal"));
+            }
+        }
+        Ok(())
     }
 
-    /// Ends the connection for a reason of our own; whoever uses it finds out at once.
+    /// Closes the current connection, if there is one, and reports the loss with this reason.
     pub fn drop_peer(&self, reason: impl Into<String>, code: &'static str) {
-        let link = self.shutting.lock().link.clone();
-        if let Some(link) = link {
-            self.hang_up(&link, (reason.into(), code));
+        let queue = self.connection.lock().queue.clone();
+        if let Some(queue) = queue {
+            self.hang_up(&queue, (reason.into(), code));
         }
     }
 
-    /// Shuts `link` before it waits for the stream: whoever holds that may be waiting for this very peer.
-    fn hang_up(&self, link: &Arc<dyn Link>, why: Reason) {
-        let mut shutting = self.shutting.lock();
-        if shutting
-            .link
-            .as_ref()
-            .is_some_and(|current| Arc::ptr_eq(current, link))
-        {
-            shutting.why.get_or_insert(why);
+    /// Closes the connection of `queue`. Has no effect on a later connection.
+    fn hang_up(&self, queue: &Arc<SendQueue>, reason: Reason) {
+        let is_current = |current: &Option<Arc<SendQueue>>| {
+            current
+                .as_ref()
+                .is_some_and(|current| Arc::ptr_eq(current, queue))
+        };
+        let mut connection = self.connection.lock();
+        if is_current(&connection.queue) {
+            connection.close_reason.get_or_insert(reason.clone());
         }
-        drop(shutting);
-        link.shutdown();
-        self.lose(
-            &mut self.stream.lock(),
-            link,
-            "the connection ended",
-            "connection_lost",
-        );
+        drop(connection);
+        // Before taking the stream lock: its holder may be waiting for capacity in this queue.
+        queue.close();
+        let mut stream = self.stream.lock();
+        if is_current(&stream.queue) {
+            self.lose(&mut stream, reason);
+        }
     }
 
-    /// Why `link` ended, when what was sent over it did not arrive; else `why`.
-    pub fn explain(&self, link: &dyn Link, why: Reason) -> Reason {
-        let small = self.small.load(SeqCst).checked_sub(1);
+    /// Returns a network path problem if TCP shows that sent data did not arrive, else `reason`.
+    pub fn explain(&self, link: &Link, reason: Reason) -> Reason {
+        let mtu_stall_at = self.mtu_stall_at.load(SeqCst).checked_sub(1);
         link.flow()
-            .and_then(|flow| mode::of_path(flow, small))
-            .unwrap_or(why)
+            .and_then(|flow| mode::of_path(flow, mtu_stall_at))
+            .unwrap_or(reason)
     }
 
-    /// The connection over `link` is over. Called with the stream locked by whoever notices first; who notices
-    /// late may find the next connection in place, and leaves it alone.
-    fn lose(&self, stream: &mut Stream, link: &Arc<dyn Link>, reason: &str, code: &'static str) {
-        if !stream
-            .link
-            .as_ref()
-            .is_some_and(|current| Arc::ptr_eq(current, link))
-        {
+    /// Detaches the current connection and reports the loss. A reason that was recorded earlier
+    /// takes precedence over `reason`.
+    fn lose(&self, stream: &mut Stream, reason: Reason) {
+        let Some(queue) = stream.queue.take() else {
             return;
-        }
-        stream.link = None;
-        self.left.store(false, SeqCst);
-        link.shutdown();
-        let own = std::mem::take(&mut *self.shutting.lock()).why;
-        let (reason, code) = own.unwrap_or_else(|| (reason.to_owned(), code));
-        stream.out.clear();
+        };
+        queue.close();
+        let earlier = std::mem::take(&mut *self.connection.lock()).close_reason;
+        let (reason, code) = earlier.unwrap_or(reason);
         let holding = stream.step(Event::Lost) == Action::Hold;
         self.write_order.hold(holding);
         if holding {
-            // What was answered already and is not there counts on: so much may be written ahead of the arbiter, too.
-            let waiting = self.in_flight.lock().drain();
-            self.expected.fetch_sub(waiting.len(), SeqCst);
-            stream.held.extend(waiting);
+            // Early acknowledgements stay counted, so the same bound applies until the arbiter
+            // decides.
+            stream.held.extend(self.in_flight.lock().drain());
         } else {
             self.in_flight.lock().forget();
         }
-        // The supervisor lives as long as the replication; without it nobody could be told.
+        self.progress_made.notify_all();
+        // The supervisor's receiver is dropped only when the engine exits.
         let _ = self.losses.send(Lost {
             reason,
             code,
@@ -424,7 +466,9 @@ impl Primary {
                 Mode::Mirror => drop(self.push_out()),
                 Mode::Holding => {}
             }
-            self.read_within(Duration::from_millis(20));
+            // The arbiter and the module's other engines do not notify, hence the timeout.
+            self.progress_made
+                .wait_for(&mut self.in_flight.lock(), ORDER_LOOK);
         }
     }
 
@@ -441,22 +485,28 @@ impl Primary {
             return false;
         }
         stream.step(Event::Synced);
-        let complete = self.send(&mut stream, op, Some(done), true);
-        debug_assert!(complete.is_none(), "the secondary's disk has the last word");
+        let queued = self.enqueue(&mut stream, op, Some(done), Urgency::Now);
+        drop(stream);
+        debug_assert!(queued.completed.is_none(), "waits for the secondary's disk");
+        queued.dispatch();
         true
     }
 
     /// Sends an operation of the resync itself, acknowledged by number only. None when the connection is gone.
     pub fn push(&self, op: &Op<'_>, flush: bool) -> Option<Seq> {
         let mut stream = self.stream.lock();
-        stream.link.as_ref()?;
-        self.send(&mut stream, op, None, flush);
-        stream.link.as_ref().map(|_| stream.seq)
+        stream.queue.as_ref()?;
+        let urgency = if flush { Urgency::Now } else { Urgency::Later };
+        let queued = self.enqueue(&mut stream, op, None, urgency);
+        let seq = stream.queue.as_ref().map(|_| stream.seq);
+        drop(stream);
+        queued.dispatch();
+        seq
     }
 
     /// Asks the secondary to have everything up to here on stable storage ([`kind::SYNC_ALL`], [`kind::LEAVE`]);
     /// with the ids up to `floor`, as checkpoint `number` if it is one (else 0); the answer goes to `answer`, at once
-    /// where the pair is no mirror. Then [`ReplicationSink::help`].
+    /// where the pair is no mirror.
     pub fn request(
         &self,
         kind: u8,
@@ -478,57 +528,33 @@ impl Primary {
             aux: number,
             ..Op::new(kind, ObjectId::ROOT)
         };
-        let complete = self.send(&mut stream, &op, Some(done), true);
-        debug_assert!(complete.is_none(), "the secondary's disk is asked");
+        let queued = self.enqueue(&mut stream, &op, Some(done), Urgency::Now);
+        drop(stream);
+        debug_assert!(queued.completed.is_none(), "waits for the secondary's disk");
+        queued.dispatch();
     }
 
-    /// Sends what was pushed without being flushed. False when the connection is gone.
+    /// Flushes the send queue. Returns false if there is no connection.
     pub fn push_out(&self) -> bool {
-        let mut stream = self.stream.lock();
-        if !stream.out.is_empty() {
-            self.flush(&mut stream);
-        }
-        stream.link.is_some()
+        let queue = self.connection.lock().queue.clone();
+        queue.inspect(|queue| queue.flush()).is_some()
     }
 
-    /// Keeps the connection alive while nothing else is sent. Does not wait for a busy stream, nor for a full one: they speak
-    /// themselves, and who watches the connection must not be held up by it.
-    pub fn speak(&self) {
+    /// Sends a keepalive, unless other data is being queued or sent. Never blocks, so that the
+    /// keepalive thread can detect a failure whatever the other threads are waiting for.
+    pub fn send_keepalive(&self) {
         let Some(mut stream) = self.stream.try_lock() else {
             return;
         };
-        // What was left is sent by the backstop, and says as much.
-        if self.left.load(SeqCst) || !stream.link.as_ref().is_some_and(|link| link.has_room()) {
+        let Some(queue) = stream.queue.clone().filter(|queue| queue.is_idle()) else {
             return;
+        };
+        let mut ping = Header::new(kind::PING);
+        if self.append(&mut stream, &mut ping, &[], &[]).is_ok() {
+            drop(stream);
+            self.sent.store(self.clock(), SeqCst);
+            queue.flush();
         }
-        let Stream { sealer, out, .. } = &mut *stream;
-        if sealer
-            .seal(&mut Header::new(kind::PING), &[], &[], out)
-            .is_ok()
-        {
-            self.flush(&mut stream);
-        }
-    }
-
-    /// Sends what was answered and left until there is more. Whoever is sending takes it along.
-    pub fn send_left(&self) {
-        if self.left.load(SeqCst)
-            && let Some(mut stream) = self.stream.try_lock()
-            && stream.link.as_ref().is_some_and(|link| link.has_room())
-        {
-            self.flush(&mut stream);
-        }
-    }
-
-    /// Waits, at most `patience`, for bytes to read; not where something is left to be sent. Who sends meanwhile leaves nothing.
-    pub fn rest(&self, patience: Duration) -> bool {
-        self.resting.store(true, SeqCst);
-        let rests = !self.left.load(SeqCst);
-        if rests {
-            self.wait_readable(patience);
-        }
-        self.resting.store(false, SeqCst);
-        rests
     }
 
     /// What ends an operation like this one, in a mirror.
@@ -545,21 +571,23 @@ impl Primary {
         }
     }
 
-    /// Numbers, seals and sends one operation. Gives `done` back where it is complete by that.
-    fn send(
+    /// Assigns the next sequence number to `op` and seals it into the send queue. Blocks while the
+    /// queue is full. `urgency` is lowered for an operation that is acknowledged early, and raised
+    /// when a batch is full.
+    fn enqueue(
         &self,
         stream: &mut Stream,
         op: &Op<'_>,
         done: Option<Done>,
-        flush: bool,
-    ) -> Option<Done> {
+        mut urgency: Urgency,
+    ) -> Queued {
         stream.seq += 1;
         let seq = stream.seq;
         self.counters.given.store(seq, SeqCst);
         tracing::trace!(seq, kind = op.kind, "sent");
         let (mut flags, mut complete) = (op.flags, None);
         let now = self.now();
-        let told = self.seal_after(stream, op);
+        let dependencies_sealed = self.seal_after(stream, op);
         {
             let mut in_flight = self.in_flight.lock();
             in_flight.note(seq, op.size(), now);
@@ -576,40 +604,36 @@ impl Primary {
                 } else {
                     0
                 };
-                // Under this lock: it may end with what is acknowledged at this moment.
-                self.expected
-                    .fetch_add(usize::from(complete.is_none()), SeqCst);
             }
         }
-        // It has its place, and whatever comes next waits for this lock: the application makes that while this is sealed and sent.
+        // With several directories, another engine's request may depend on this operation.
+        if complete.is_some() && !self.write_order.is_shared() {
+            urgency = Urgency::Soon;
+        }
+        // The operation's position is fixed, and later ones wait for this lock. Replying now lets
+        // the application prepare the next large write while this one is sealed.
         if let Some(done) = complete.take_if(|_| op.payload.len() >= STREAM_BATCH) {
             done(Ok(()));
         }
-        if let Err(why) = told.and_then(|()| self.seal(stream, seq, flags, op)) {
-            tracing::error!(%why, kind = op.kind, "an operation cannot be sealed");
-            if let Some(link) = stream.link.clone() {
-                self.lose(stream, &link, "an operation could not be sent", "internal");
+        match dependencies_sealed.and_then(|()| self.seal(stream, seq, flags, op)) {
+            Ok(()) => drop(self.counters.operations.fetch_add(1, SeqCst)),
+            Err(err) => {
+                tracing::error!(%err, kind = op.kind, "cannot seal an operation");
+                let reason = "an operation could not be sent".to_owned();
+                self.lose(stream, (reason, "internal"));
             }
-            return complete;
         }
-        self.counters.operations.fetch_add(1, SeqCst);
-        if stream.out.len() >= STREAM_BATCH
-            || flush && !(complete.is_some() && self.may_leave(stream))
-        {
-            self.flush(stream);
+        if urgency == Urgency::Now || stream.unflushed >= STREAM_BATCH {
+            (urgency, stream.unflushed) = (Urgency::Now, 0);
         }
-        complete
-    }
-
-    /// Whether what nobody waits for is sent with what comes next, or by the backstop. That one does nothing else for as long as
-    /// somebody expects an answer. With several directories nobody knows who waits.
-    fn may_leave(&self, stream: &Stream) -> bool {
-        if stream.link.is_none() || self.write_order.is_shared() || self.expected.load(SeqCst) > 0 {
-            return false;
+        if urgency != Urgency::Later {
+            self.sent.store(self.clock(), SeqCst);
         }
-        // In this order: one of both sees the other.
-        self.left.store(true, SeqCst);
-        !self.resting.load(SeqCst)
+        Queued {
+            queue: stream.queue.clone(),
+            urgency,
+            completed: complete,
+        }
     }
 
     /// Whether a change is answered although the secondary is lost and nobody has agreed yet: as long as it was when it was there.
@@ -636,19 +660,16 @@ impl Primary {
         if stream.mode != Mode::Mirror || matches!(op.kind, kind::SYNC_ALL | kind::LEAVE) {
             return Ok(());
         }
-        for ((engine, seq), told) in self.write_order.others().zip(&mut stream.after) {
-            if std::mem::replace(told, seq) != seq && seq > 0 {
-                stream.sealer.seal(
-                    &mut Header::new(kind::AFTER).at(0, seq),
-                    engine.as_bytes(),
-                    &[],
-                    &mut stream.out,
-                )?;
+        for (index, (engine, seq)) in self.write_order.others().enumerate() {
+            if std::mem::replace(&mut stream.after[index], seq) != seq && seq > 0 {
+                let mut header = Header::new(kind::AFTER).at(0, seq);
+                self.append(stream, &mut header, engine.as_bytes(), &[])?;
             }
         }
         Ok(())
     }
 
+    /// Seals `op` into frames of at most [`FRAME_PAYLOAD`] bytes.
     fn seal(&self, stream: &mut Stream, seq: Seq, flags: u8, op: &Op<'_>) -> Result<(), WireError> {
         let after = self.acked.load(SeqCst);
         let mut rest = op.payload;
@@ -663,43 +684,37 @@ impl Primary {
                 .mtime(op.mtime.sec, op.mtime.nsec)
                 .flags(flags | more)
                 .aux(op.aux, 0);
-            stream
-                .sealer
-                .seal(&mut header, body, piece, &mut stream.out)?;
+            self.append(stream, &mut header, body, piece)?;
             if later.is_empty() {
                 return Ok(());
             }
-            // The peer opens and applies this piece while the next one is sealed.
-            if stream.out.len() >= FRAME_PAYLOAD {
-                self.flush(stream);
-                if stream.link.is_none() {
-                    return Ok(());
-                }
+            // The secondary decrypts and applies this frame while the next one is sealed.
+            if let Some(queue) = &stream.queue {
+                queue.flush();
             }
             (rest, offset, body) = (later, offset + piece.len() as u64, &[]);
         }
     }
 
-    fn flush(&self, stream: &mut Stream) {
-        self.left.store(false, SeqCst);
-        let Some(link) = stream.link.clone() else {
-            return;
+    /// Seals one frame into the send queue, if there is a connection.
+    fn append(
+        &self,
+        stream: &mut Stream,
+        header: &mut Header,
+        body: &[u8],
+        payload: &[u8],
+    ) -> Result<(), WireError> {
+        let Some(queue) = &stream.queue else {
+            return Ok(());
         };
-        let sent = link.send_all(&stream.out);
-        self.counters
-            .bytes
-            .fetch_add(stream.out.len() as u64, SeqCst);
-        stream.out.clear();
-        self.sent.store(self.clock(), SeqCst);
-        if let Err(why) = sent {
-            let reason = match why.kind() {
-                io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => {
-                    "the secondary closed the connection".into()
-                }
-                _ => format!("sending failed: {why}"),
-            };
-            self.lose(stream, &link, &reason, "connection_lost");
-        }
+        let sealed = queue.append(|pending| {
+            let before = pending.len();
+            let sealed = stream.sealer.seal(header, body, payload, pending);
+            sealed.map(|()| pending.len() - before)
+        })?;
+        stream.unflushed += sealed;
+        self.counters.bytes.fetch_add(sealed as u64, SeqCst);
+        Ok(())
     }
 }
 
@@ -715,18 +730,23 @@ impl ReplicationSink for Primary {
         match stream.mode {
             Mode::Mirror => {
                 if let Some(op) = make(None) {
-                    let complete = self.send(&mut stream, &op, Some(done), true);
+                    let queued = self.enqueue(&mut stream, &op, Some(done), Urgency::Now);
                     let seq = stream.seq;
                     drop(stream);
-                    if let Some(done) = complete {
-                        done(Ok(()));
-                    }
+                    queued.dispatch();
                     return seq;
                 }
             }
             Mode::Syncing(epoch) => {
                 if let Some(op) = make(Some(epoch)) {
-                    self.holding_up(|| self.send(&mut stream, &op, None, true));
+                    let mut queued =
+                        self.holding_up(|| self.enqueue(&mut stream, &op, None, Urgency::Now));
+                    let seq = stream.seq;
+                    drop(stream);
+                    // During a resync, requests do not wait for the secondary.
+                    queued.completed = Some(done);
+                    queued.dispatch();
+                    return seq;
                 }
             }
             Mode::Holding => {
@@ -749,10 +769,6 @@ impl ReplicationSink for Primary {
         drop(stream);
         done(Ok(()));
         seq
-    }
-
-    fn help(&self) {
-        self.read_expected();
     }
 
     fn stable(&self) -> bool {

@@ -5,7 +5,6 @@
 //! The prefix promise holds by construction: the primary issues an operation `after` those whose
 //! acknowledgement it has seen, and this node acknowledged only what it had applied. That is checked.
 
-use super::primary::Source;
 use super::write_order::WriteOrder;
 use crate::activity_log::{ActivityLog, Aspect, MarkKey};
 use crate::apply::remote::{ApplyError, Incoming, Touched, apply, told};
@@ -20,7 +19,7 @@ use crate::objects::{Objects, OpenObject};
 use crate::op::{self, Made, kind};
 use crate::resync::target::{PendingObjects, Purging, Target, differs};
 use crate::sys;
-use crate::uring::Link;
+use crate::transport::{self, Link, TransportStatus};
 use crate::wire::{Frame, FrameReader, Header, Sealer, WireError};
 use crossbeam::channel::{Receiver, Sender, bounded};
 use parking_lot::{Mutex, MutexGuard};
@@ -86,7 +85,7 @@ enum What {
 /// One session with a primary.
 pub struct Session {
     objects: Arc<Objects>,
-    link: Arc<dyn Link>,
+    link: Arc<Link>,
     voice: Mutex<Voice>,
     applied: AtomicU64,
     heard: AtomicU64,
@@ -116,7 +115,7 @@ impl Session {
     /// Takes over a connection whose handshake is done.
     pub fn new(
         objects: Arc<Objects>,
-        link: Arc<dyn Link>,
+        link: Arc<Link>,
         sealer: Sealer,
         keeper: Arc<dyn Keeper>,
         activity_log: Option<Arc<ActivityLog>>,
@@ -147,6 +146,11 @@ impl Session {
         })
     }
 
+    /// Returns the transport of the ordered connection.
+    pub fn transport(&self) -> TransportStatus {
+        self.link.transport()
+    }
+
     /// The session's own clock.
     pub fn now(&self) -> Duration {
         self.start.elapsed()
@@ -155,7 +159,7 @@ impl Session {
     /// When the primary was heard last, and when something was sent last. Bytes that wait to be read while an
     /// operation is being applied count as heard, unless the primary has closed the connection.
     pub fn heard_and_sent(&self) -> (Duration, Duration) {
-        if self.link.is_unread() {
+        if self.link.has_unread_bytes() {
             self.hear();
         }
         (
@@ -227,7 +231,7 @@ impl Session {
         let Some(voice) = self.voice.try_lock() else {
             return;
         };
-        if !self.link.has_room() {
+        if !self.link.is_writable() {
             return;
         }
         // The machine of the primary has acknowledged those words, so small packets pass both ways.
@@ -280,7 +284,7 @@ impl Session {
     /// Serves the session until it ends. `hidden` is the hidden directory of this replica.
     pub fn serve(
         self: &Arc<Session>,
-        reader: FrameReader<Source>,
+        reader: FrameReader<transport::Receiver>,
         hidden: &OwnedFd,
         exclude: Exclude,
     ) -> Ended {
@@ -336,7 +340,7 @@ impl Session {
     }
 
     /// This session cannot go on, and nothing of it is applied: the primary is told, and may have sent something already.
-    pub fn decline(&self, mut reader: FrameReader<Source>, reason: &str) -> Ended {
+    pub fn decline(&self, mut reader: FrameReader<transport::Receiver>, reason: &str) -> Ended {
         self.fail(reason);
         let ended = loop {
             let dropped = reader.fill().and_then(|_| {
@@ -377,7 +381,7 @@ impl Session {
     /// Why it ended, and the resync if that was not over.
     fn receive(
         &self,
-        mut reader: FrameReader<Source>,
+        mut reader: FrameReader<transport::Receiver>,
         target: Target,
         flushes: &Sender<Flush>,
     ) -> (Ended, Option<Target>) {
@@ -523,11 +527,11 @@ impl Inline {
             return false;
         }
         session.flush_us.load(SeqCst) <= INLINE_FLUSH_US
-            && !session.link.readable(Duration::ZERO).unwrap_or(true)
+            && !session.link.wait_readable(Duration::ZERO).unwrap_or(true)
     }
 
     fn judge(&mut self, session: &Session) {
-        if session.link.readable(Duration::ZERO).unwrap_or(true) {
+        if session.link.wait_readable(Duration::ZERO).unwrap_or(true) {
             self.crowded = INLINE_FLUSH_PAUSE;
         }
     }
@@ -535,7 +539,7 @@ impl Inline {
 
 impl Order<'_> {
     /// Receives once, applies all of it, acknowledges once.
-    fn batch(&mut self, reader: &mut FrameReader<Source>) -> Result<(), Ended> {
+    fn batch(&mut self, reader: &mut FrameReader<transport::Receiver>) -> Result<(), Ended> {
         reader.fill()?;
         self.session.hear();
         let before = self.session.applied.load(SeqCst);

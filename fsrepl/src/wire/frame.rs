@@ -347,27 +347,21 @@ impl Header {
 // that a burst costs one system call. Frames are opened where they were received. The buffer
 // grows only to what an announced and possible frame needs.
 
-/// Where bytes come from; shared, because the sending side uses the same socket.
+/// The receiving half of a connection.
 pub trait Recv {
-    /// As `recv(2)`: 0 is the end of the stream.
-    fn recv(&self, buf: &mut [u8]) -> io::Result<usize>;
+    /// Behaves like `recv(2)`: 0 is the end of the stream.
+    fn recv(&mut self, buf: &mut [u8]) -> io::Result<usize>;
 }
 
 impl Recv for TcpStream {
-    fn recv(&self, buf: &mut [u8]) -> io::Result<usize> {
-        (&*self).read(buf)
+    fn recv(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        self.read(buf)
     }
 }
 
-impl<T: Recv + ?Sized> Recv for &T {
-    fn recv(&self, buf: &mut [u8]) -> io::Result<usize> {
-        (**self).recv(buf)
-    }
-}
-
-impl<T: Recv + ?Sized> Recv for Arc<T> {
-    fn recv(&self, buf: &mut [u8]) -> io::Result<usize> {
-        (**self).recv(buf)
+impl Recv for Arc<TcpStream> {
+    fn recv(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        (&**self).read(buf)
     }
 }
 
@@ -401,11 +395,6 @@ impl<R: Recv> FrameReader<R> {
             end: 0,
             failed: false,
         }
-    }
-
-    /// What is read from.
-    pub fn source(&self) -> &R {
-        &self.source
     }
 
     /// One receive of whatever is there. Ok(0): nothing was read because the buffer is full of

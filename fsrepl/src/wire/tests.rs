@@ -26,7 +26,7 @@ impl Chunks {
 }
 
 impl Recv for Chunks {
-    fn recv(&self, buf: &mut [u8]) -> io::Result<usize> {
+    fn recv(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let mut chunks = self.0.borrow_mut();
         let Some(mut chunk) = chunks.pop_front() else {
             return Ok(0);
@@ -322,7 +322,7 @@ fn numbers_stop_before_they_wrap() {
 fn a_timeout_leaves_the_reader_as_it_was() {
     struct Late(RefCell<Vec<io::Result<Vec<u8>>>>);
     impl Recv for Late {
-        fn recv(&self, buf: &mut [u8]) -> io::Result<usize> {
+        fn recv(&mut self, buf: &mut [u8]) -> io::Result<usize> {
             let bytes = self.0.borrow_mut().pop().unwrap_or(Ok(vec![]))?;
             buf[..bytes.len()].copy_from_slice(&bytes);
             Ok(bytes.len())

@@ -40,6 +40,8 @@ pub struct Setup {
     pub scripted: bool,
     /// When a write is acknowledged.
     pub ack: &'static str,
+    /// The module's `transport` key; `None` leaves it out.
+    pub transport: Option<&'static str>,
     /// Most bytes per second of a resync.
     pub resync_max_rate: Option<&'static str>,
     /// Modules, alike, each with a directory, an address and a port of its own.
@@ -64,6 +66,7 @@ impl Setup {
         directories: 1,
         scripted: false,
         ack: "memory",
+        transport: None,
         resync_max_rate: None,
         modules: 1,
         older: None,
@@ -227,6 +230,9 @@ fn module_toml(setup: &Setup, places: &Places, number: usize) -> String {
         "schema = 1\nkind = \"mirror\"\nnodes = [\"a\", \"b\"]\nack = \"{}\"\n{rate}",
         setup.ack
     );
+    if let Some(transport) = setup.transport {
+        text += &format!("transport = \"{transport}\"\n");
+    }
     if setup.failback {
         text += "preferred_node = \"a\"\nfailback = true\n";
     }

@@ -59,8 +59,14 @@ impl Node {
 
     fn start(&self, verb: &str) -> Start {
         let boot = format!("{}-boot-{}", self.host.name, self.boots);
+        // Alternating with each boot, so that histories cover both transports and mixed pairs.
+        let transport = if self.boots.is_multiple_of(2) {
+            "plain"
+        } else {
+            "io_uring"
+        };
         let start = Start::new(&self.host, verb, &self.dir)
-            .args(["--name", "pair"])
+            .args(["--name", "pair", "--transport", transport])
             .args([Path::new("--key"), &self.key]);
         start
             .env("UNDERSTUDY_TEST_BOOT_ID", &boot)

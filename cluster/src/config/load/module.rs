@@ -7,7 +7,7 @@ use crate::config::{
     Boot, CheckKind, Cluster, Module, ModuleKind, Problem, Replicate, limits, load, words,
 };
 use fsrepl::apply::Exclude;
-use fsrepl::node::options::Ack;
+use fsrepl::node::options::{Ack, Transport};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use vip::farm::Settings;
@@ -26,7 +26,7 @@ const COMMON_KEYS: [&str; 10] = [
 ];
 
 /// Keys that only a mirror has.
-const MIRROR_KEYS: [&str; 9] = [
+const MIRROR_KEYS: [&str; 10] = [
     "preferred_node",
     "failback",
     "ack",
@@ -34,6 +34,7 @@ const MIRROR_KEYS: [&str; 9] = [
     "resync_max_rate",
     "keep_budget",
     "low_latency",
+    "transport",
     "idmap",
     "start_after_power_cut",
 ];
@@ -114,6 +115,7 @@ pub(super) fn read(
         keep_budget: mirror.keep_budget,
         low_latency: mirror.low_latency,
         idmap: mirror.idmap,
+        transport: mirror.transport,
         start_after_power_cut: mirror.start_after_power_cut,
         virtual_ips,
         application: load::transpose(application)?,
@@ -182,6 +184,7 @@ struct MirrorKeys {
     keep_budget: Option<u64>,
     low_latency: bool,
     idmap: bool,
+    transport: Transport,
     start_after_power_cut: bool,
 }
 
@@ -197,6 +200,7 @@ fn mirror(root: &Section<'_>, context: &ModuleContext<'_>) -> Option<MirrorKeys>
             keep_budget: None,
             low_latency: false,
             idmap: false,
+            transport: Transport::default(),
             start_after_power_cut: false,
         });
     }
@@ -210,6 +214,11 @@ fn mirror(root: &Section<'_>, context: &ModuleContext<'_>) -> Option<MirrorKeys>
         );
     }
     let ack = ack(root);
+    let transport = root
+        .get("transport")
+        .map_or(Some(Transport::default()), |value| {
+            value.word(&Transport::CHOICES)
+        });
     let replicate = replicated(root, context);
     let resync_max_rate = root
         .get("resync_max_rate")
@@ -231,6 +240,7 @@ fn mirror(root: &Section<'_>, context: &ModuleContext<'_>) -> Option<MirrorKeys>
         keep_budget: keep_budget.unwrap_or_default(),
         low_latency: low_latency?,
         idmap: idmap?,
+        transport: transport?,
         start_after_power_cut: start_after_power_cut?,
     })
 }

@@ -90,6 +90,7 @@ impl Mirror {
             durable: module.ack == fsrepl::node::options::Ack::Disk,
             ack: Some(module.ack),
             low_latency: module.low_latency,
+            transport: module.transport,
             idmap: module.idmap,
             // The module's, shared by its directories; 0 would be no limit.
             resync_max_rate: module

@@ -379,6 +379,7 @@ fn snapshot(
         phase: format!("{phase:?}"),
         trouble: machine.view().trouble.clone(),
         session: Some(machine.view().replication),
+        transport: view.and_then(|view| view.transport.clone()),
         congestion: view.and_then(|view| view.congestion),
         service: serves.then(Service::default),
         engine_version: view.map_or_else(String::new, |view| view.program_version.clone()),

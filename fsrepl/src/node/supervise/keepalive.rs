@@ -7,13 +7,13 @@ use crate::replica::keepalive::{Keepalive, PeerHealth, Standstill};
 use crate::replica::mode::{self, PATH, PEER_SILENT, PEER_STILL, Reason};
 use crate::report::{Data, State};
 use crate::resync::Watch;
-use crate::uring::{Flow, Link};
+use crate::transport::{Flow, Link};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Starts to watch session `epoch` over `links`, the ordered one and the one for questions. A resync that lasts is told, also
 /// where the one before it failed.
-pub(super) fn start(shared: &Arc<Shared>, epoch: u32, links: [Arc<dyn Link>; 2], resync: String) {
+pub(super) fn start(shared: &Arc<Shared>, epoch: u32, links: [Arc<Link>; 2], resync: String) {
     let watched = shared.clone();
     let beat = move || {
         watch(&watched, epoch, &links, resync);
@@ -28,7 +28,7 @@ pub(super) fn start(shared: &Arc<Shared>, epoch: u32, links: [Arc<dyn Link>; 2],
     }
 }
 
-fn watch(shared: &Shared, epoch: u32, links: &[Arc<dyn Link>; 2], resync: String) {
+fn watch(shared: &Shared, epoch: u32, links: &[Arc<Link>; 2], resync: String) {
     let primary = &shared.primary;
     let timeout = shared.options.peer_timeout;
     let (began, mut resync) = (Instant::now(), Some(resync));
@@ -64,8 +64,8 @@ fn watch(shared: &Shared, epoch: u32, links: &[Arc<dyn Link>; 2], resync: String
         let now = primary.now();
         match pulse.tick(now, heard, sent) {
             PeerHealth::Well => {}
-            PeerHealth::Speak => primary.speak(),
-            PeerHealth::Lost(_) if links[0].is_unread() => {}
+            PeerHealth::Speak => primary.send_keepalive(),
+            PeerHealth::Lost(_) if links[0].has_unread_bytes() => {}
             PeerHealth::Lost(silence) => {
                 let reason = format!(
                     "the secondary has been silent for {:.1} s",
@@ -133,7 +133,7 @@ fn watch(shared: &Shared, epoch: u32, links: &[Arc<dyn Link>; 2], resync: String
 /// Bytes on one of the ways do not arrive: why, as far as it can be known.
 fn stands_still(
     shared: &Shared,
-    links: &[Arc<dyn Link>; 2],
+    links: &[Arc<Link>; 2],
     ways: &mut [Standstill; 2],
     (now, forgiven): (Duration, Duration),
 ) -> Option<Reason> {
@@ -149,7 +149,7 @@ fn stands_still(
             "what is sent to the secondary does not arrive".to_owned(),
             PATH,
         );
-        return Some(shared.primary.explain(&*links[0], unknown));
+        return Some(shared.primary.explain(&links[0], unknown));
     }
     // The small words on the other connection do arrive.
     (questions_stand && !ordered.on_way).then(|| mode::narrow("the secondary"))

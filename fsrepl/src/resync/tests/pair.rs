@@ -183,8 +183,6 @@ impl ReplicationSink for Pipe {
         (state.session, state.mirror) = (None, false);
     }
 
-    fn help(&self) {}
-
     fn stable(&self) -> bool {
         false
     }

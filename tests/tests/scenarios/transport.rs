@@ -1,0 +1,236 @@
+//! The socket transports. `strace` shows which system calls carry the writes, independently of the
+//! transport that the engines report.
+
+use crate::{LIMIT, THREADS, WORK};
+use rustix::process::{Pid, Signal, kill_process};
+use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
+use serde_json::Value;
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+use std::process::{Child, ChildStderr, Command, Stdio};
+use tests::engine::{Engine, Start, command};
+use tests::hosts::Host;
+use tests::lab::scenario;
+use tests::ledger::{Run, check_final, read_all};
+use tests::pair::Pair;
+use tests::rng::seed;
+
+const WRITES: u64 = 2000;
+const SOCKET_SENDS: [&str; 3] = ["sendto", "sendmsg", "sendmmsg"];
+const SOCKET_RECEIVES: [&str; 3] = ["recvfrom", "recvmsg", "recvmmsg"];
+const RING_CALLS: [&str; 1] = ["io_uring_enter"];
+
+/// How one node is started.
+#[derive(Clone, Copy, Debug)]
+enum Node {
+    Default,
+    /// `--transport plain`, under a seccomp filter that kills the engine if it creates a ring.
+    Plain,
+    /// Default options, under a seccomp filter that fails this system call with `EPERM`.
+    Denied(libc::c_long),
+}
+
+impl Node {
+    fn spawn(self, start: Start) -> Engine {
+        let (start, syscall, action) = match self {
+            Node::Default => return start.spawn(),
+            Node::Plain => (
+                start.args(["--transport", "plain"]),
+                libc::SYS_io_uring_setup,
+                SeccompAction::KillProcess,
+            ),
+            Node::Denied(syscall) => (start, syscall, SeccompAction::Errno(libc::EPERM as u32)),
+        };
+        let arch = std::env::consts::ARCH
+            .try_into()
+            .expect("a supported architecture");
+        let filter = SeccompFilter::new(
+            [(syscall, vec![])].into(),
+            SeccompAction::Allow,
+            action,
+            arch,
+        );
+        let program =
+            BpfProgram::try_from(filter.expect("a valid filter")).expect("compile the filter");
+        // A filter applies to the installing thread and is inherited by its children.
+        let spawner = std::thread::spawn(move || {
+            seccompiler::apply_filter(&program).expect("install the filter");
+            start.spawn()
+        });
+        spawner.join().expect("start the engine")
+    }
+
+    fn assert_reported(self, host: &Host, engine: &Engine) {
+        let status = |args: &[&str]| {
+            let output = command(host).args(["status", "pair"]).args(args).output();
+            String::from_utf8(output.expect("run status").stdout).expect("status is UTF-8")
+        };
+        let json: Value = serde_json::from_str(&status(&["--json"])).expect("status is JSON");
+        let transport = &json.pointer("/modules/0").unwrap_or(&json)["transport"];
+        let (name, fell_back) = match self {
+            Node::Default => ("io_uring", false),
+            Node::Plain => ("plain", false),
+            Node::Denied(_) => ("plain", true),
+        };
+        assert_eq!(transport["name"], name, "{json}");
+        assert_eq!(
+            transport["fallback_reason"].is_string(),
+            fell_back,
+            "{json}"
+        );
+        let text = status(&[]);
+        let line = text
+            .lines()
+            .find(|line| line.trim_start().starts_with("transport"));
+        assert!(
+            line.is_some_and(|line| line.split_whitespace().nth(1) == Some(name)),
+            "{text}"
+        );
+        assert_eq!(
+            engine.stderr().contains("io_uring is unavailable"),
+            fell_back
+        );
+    }
+
+    /// Every write is one frame and one acknowledgement, so each node sends and receives once.
+    fn assert_syscalls(self, summary: &str) {
+        let count = |names: &[&str]| -> u64 {
+            let rows = summary
+                .lines()
+                .filter_map(|line| line.trim().split_once(' '));
+            rows.filter(|(name, _)| names.contains(name))
+                .map(|(_, calls)| calls.trim().parse::<u64>().expect("a call count"))
+                .sum()
+        };
+        let (ring, sends, receives) = (
+            count(&RING_CALLS),
+            count(&SOCKET_SENDS),
+            count(&SOCKET_RECEIVES),
+        );
+        match self {
+            Node::Default => assert!(ring >= 2 * WRITES && sends + receives == 0, "{summary}"),
+            Node::Plain | Node::Denied(_) => {
+                assert!(
+                    ring == 0 && sends >= WRITES && receives >= WRITES,
+                    "{summary}"
+                );
+            }
+        }
+    }
+}
+
+/// `strace`, attached to all threads of an engine and counting its system calls.
+struct SyscallCounter {
+    strace: Child,
+    /// Kept open, because `strace` also reports detaching.
+    _messages: BufReader<ChildStderr>,
+    summary: PathBuf,
+}
+
+impl SyscallCounter {
+    fn attach(engine: &Engine) -> SyscallCounter {
+        let summary = engine.log.with_extension("syscalls");
+        let mut strace = Command::new("strace")
+            .args([
+                "--follow-forks",
+                "--summary-only",
+                "--summary-columns=name,calls",
+                "--output",
+            ])
+            .arg(&summary)
+            .args(["--attach", &engine.pid().to_string()])
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("run strace");
+        let mut messages = BufReader::new(strace.stderr.take().expect("stderr is piped"));
+        let mut line = String::new();
+        messages.read_line(&mut line).expect("read from strace");
+        assert!(line.contains("attached"), "{line}");
+        SyscallCounter {
+            strace,
+            _messages: messages,
+            summary,
+        }
+    }
+
+    /// Detaches, and returns one `NAME COUNT` line per system call.
+    fn finish(mut self) -> String {
+        kill_process(Pid::from_child(&self.strace), Signal::INT).expect("interrupt strace");
+        self.strace.wait().expect("wait for strace");
+        fs::read_to_string(&self.summary).expect("read the summary")
+    }
+}
+
+fn replicate_between(name: &'static str, primary: Node, secondary: Node) {
+    if Command::new("strace").arg("--version").output().is_err() {
+        return testbed::skip("strace is not installed; run tests/setup");
+    }
+    scenario(name, LIMIT, move |lab| {
+        let mut pair = Pair::prepare(lab);
+        pair.secondary = Some(secondary.spawn(pair.receive()));
+        pair.secondary().wait_ready();
+        pair.primary = Some(primary.spawn(pair.mount()));
+        pair.primary().wait_ready();
+        pair.wait_in_sync();
+
+        let file = fs::File::create(pair.mounted().join("blocks")).expect("create a file");
+        let counters = [pair.primary(), pair.secondary()].map(SyscallCounter::attach);
+        // One more, because the receive for the first may have begun before strace attached.
+        for block in 0..=WRITES {
+            file.write_all_at(&[block as u8; 4096], block * 4096)
+                .expect("write a block");
+        }
+        let [on_primary, on_secondary] = counters.map(SyscallCounter::finish);
+        primary.assert_syscalls(&on_primary);
+        secondary.assert_syscalls(&on_secondary);
+
+        // Concurrent writers, large writes, a lost connection and a resync.
+        let run = Run::start(&pair.mounted(), THREADS, seed(name), true);
+        run.wait_acknowledged(200, WORK);
+        file.write_all_at(&vec![1; 8 << 20], 0)
+            .expect("write while in sync");
+        pair.lose_secondary();
+        file.write_all_at(&vec![2; 8 << 20], 4 << 20)
+            .expect("write while degraded");
+        drop(file);
+        pair.secondary = Some(secondary.spawn(pair.receive()));
+        pair.secondary().wait_ready();
+        pair.wait_in_sync();
+        run.wait_acknowledged(run.acknowledged() + 200, WORK);
+        check_final(&run.stop(), &read_all(&pair.replica(), THREADS)).must_be_clean();
+
+        primary.assert_reported(&pair.a, pair.primary());
+        secondary.assert_reported(&pair.b, pair.secondary());
+        pair.finish();
+    });
+}
+
+#[test]
+fn io_uring_carries_the_writes_by_default() {
+    replicate_between("transport-default", Node::Default, Node::Default);
+}
+
+#[test]
+fn plain_sockets_can_be_selected() {
+    replicate_between("transport-plain", Node::Plain, Node::Plain);
+}
+
+#[test]
+fn primary_falls_back_when_it_cannot_create_a_ring() {
+    replicate_between(
+        "transport-setup",
+        Node::Denied(libc::SYS_io_uring_setup),
+        Node::Default,
+    );
+}
+
+#[test]
+fn secondary_falls_back_when_it_cannot_enter_a_ring() {
+    replicate_between(
+        "transport-enter",
+        Node::Default,
+        Node::Denied(libc::SYS_io_uring_enter),
+    );
+}
