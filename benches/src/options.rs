@@ -19,7 +19,7 @@ pub enum Regime {
 
 /// What is measured side by side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 pub enum Column {
     /// The directory of the file system beneath.
     Plain,
@@ -35,6 +35,12 @@ pub enum Column {
     Before,
     /// `ours` with `ack = fsync`.
     Fsync,
+    /// `ours` over plain sockets instead of io_uring.
+    Sockets,
+    /// `fsync` over plain sockets instead of io_uring.
+    FsyncSockets,
+    /// `fsync` with the binary of `--before`.
+    FsyncBefore,
     /// `ours` with `ack = async`.
     Async,
     /// Another program that does the same job.
@@ -52,6 +58,9 @@ impl Column {
             Column::Ours => "ours",
             Column::Before => "before",
             Column::Fsync => "fsync",
+            Column::Sockets => "sockets",
+            Column::FsyncSockets => "fsync-sockets",
+            Column::FsyncBefore => "fsync-before",
             Column::Async => "async",
             Column::Peer => "peer",
         }
@@ -59,10 +68,19 @@ impl Column {
 
     /// Whether the understudy binary is needed.
     pub fn needs_engine(self) -> bool {
-        matches!(
+        !matches!(
             self,
-            Column::Fuse | Column::Ours | Column::Before | Column::Fsync | Column::Async
+            Column::Plain | Column::Raw | Column::Floor | Column::Peer
         )
+    }
+
+    /// Returns the column that runs the same configuration with the binary of `--before`.
+    pub fn before(self) -> Option<Column> {
+        match self {
+            Column::Ours | Column::Sockets => Some(Column::Before),
+            Column::Fsync | Column::FsyncSockets => Some(Column::FsyncBefore),
+            _ => None,
+        }
     }
 }
 
@@ -97,7 +115,7 @@ pub struct Options {
     /// The understudy binary. Default: the one beside this program.
     #[arg(long)]
     pub binary: Option<PathBuf>,
-    /// An earlier understudy binary: measured beside ours wherever ours is, as column `before`.
+    /// An earlier understudy binary, measured in the same rounds as columns `before` and `fsync-before`.
     #[arg(long)]
     pub before: Option<PathBuf>,
 }

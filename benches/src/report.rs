@@ -7,15 +7,19 @@ use crate::rig::{Rig, Setting};
 use crate::stats::{Aim, Bound, Metric, Reference, Round, Series, Summary};
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-const COLUMNS: [Column; 9] = [
+const COLUMNS: [Column; 12] = [
     Column::Plain,
     Column::Fuse,
     Column::Raw,
     Column::Floor,
     Column::Before,
+    Column::Sockets,
     Column::Ours,
+    Column::FsyncBefore,
+    Column::FsyncSockets,
     Column::Fsync,
     Column::Async,
     Column::Peer,
@@ -104,15 +108,20 @@ fn rows(metric: &Metric, series: &Series) -> String {
             };
             let _ = writeln!(out, "  {}{unit}", metric.name);
         }
-        let ratio = Summary::of(&series.ratios(metric.name, column, Reference::To(Column::Plain)));
-        let to_plain = ratio
-            .filter(|_| column != Column::Plain)
-            .map(|ratio| format!("{} × plain", range(ratio)));
+        let ratio_to = |other: Option<Column>| {
+            let other = other.filter(|other| *other != column)?;
+            let ratio = Summary::of(&series.ratios(metric.name, column, Reference::To(other)))?;
+            Some(format!("{} × {}", range(ratio), other.name()))
+        };
+        let ratios: Vec<String> = [Some(Column::Plain), column.before()]
+            .into_iter()
+            .filter_map(ratio_to)
+            .collect();
         let line = format!(
-            "    {:<6} {:<28} {}",
+            "    {:<13} {:<28} {}",
             column.name(),
             range(summary),
-            to_plain.unwrap_or_default()
+            ratios.join("   ")
         );
         let _ = writeln!(out, "{}", line.trim_end());
     }
@@ -222,14 +231,16 @@ pub fn show(text: &str) -> Result<()> {
 
 /// The columns that are measured: what the bench knows and the command line wants. The floor is computed.
 pub fn columns(load: &dyn Load, setting: &Setting) -> Vec<Column> {
-    let own = load.columns();
-    let before =
-        setting.options.before.is_some() && !load.needs().no_engines && own.contains(&Column::Ours);
-    own.iter()
-        .copied()
-        .filter(|column| setting.options.wants(*column))
-        .chain(before.then_some(Column::Before))
-        .collect()
+    let mut columns = load.columns().to_vec();
+    columns.retain(|column| setting.options.wants(*column));
+    if setting.options.before.is_some() && !load.needs().no_engines {
+        let earlier: BTreeSet<Column> = columns
+            .iter()
+            .filter_map(|column| column.before())
+            .collect();
+        columns.extend(earlier);
+    }
+    columns
 }
 
 /// Measures all rounds of `load`.

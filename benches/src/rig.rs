@@ -72,7 +72,15 @@ impl Rig {
     /// Makes directories and hosts and starts the engines that `columns` need.
     pub fn new(context: &Setting, bench: &str, columns: &[Column], needs: Needs) -> Result<Rig> {
         let root = context.base.join(bench);
-        let pairs = [OURS, BEFORE, FSYNC, ASYNC];
+        let pairs = [
+            OURS,
+            SOCKETS,
+            BEFORE,
+            FSYNC,
+            FSYNC_SOCKETS,
+            FSYNC_BEFORE,
+            ASYNC,
+        ];
         let replicas = pairs.iter().flat_map(|side| {
             [
                 side.column.name().to_owned() + "-a",
@@ -174,14 +182,9 @@ impl Rig {
     /// Where the load of `column` works.
     pub fn dir(&self, column: Column) -> PathBuf {
         self.root.join(match column {
-            Column::Plain => "plain",
-            Column::Fuse => "fuse",
-            Column::Raw | Column::Floor => "raw-a",
-            Column::Ours => "ours-a",
-            Column::Before => "before-a",
-            Column::Fsync => "fsync-a",
-            Column::Async => "async-a",
-            Column::Peer => "peer-a",
+            Column::Plain | Column::Fuse => column.name().to_owned(),
+            Column::Floor => "raw-a".to_owned(),
+            _ => format!("{}-a", column.name()),
         })
     }
 
@@ -257,35 +260,62 @@ pub struct Side {
     pub port: u16,
     column: Column,
     ack: &'static str,
+    /// The transport that both engines must report; `None` for the binary of `--before`.
+    transport: Option<&'static str>,
     /// The nodes' names.
     nodes: [&'static str; 2],
     /// The secondary's directory.
     replica: &'static str,
 }
 
-/// As it is without a word about it.
+/// The default configuration.
 pub const OURS: Side = Side {
     port: 7400,
     column: Column::Ours,
     ack: "memory",
+    transport: Some("io_uring"),
     nodes: ["primary", "secondary"],
     replica: "ours-b",
 };
-/// As it was: beside ours, what a change has cost.
+const SOCKETS: Side = Side {
+    port: 7403,
+    column: Column::Sockets,
+    transport: Some("plain"),
+    nodes: ["sockets-primary", "sockets-secondary"],
+    replica: "sockets-b",
+    ..OURS
+};
 const BEFORE: Side = Side {
     port: 7402,
     column: Column::Before,
-    ack: "memory",
+    transport: None,
     nodes: ["before-primary", "before-secondary"],
     replica: "before-b",
+    ..OURS
 };
-/// For who flushes what matters.
 const FSYNC: Side = Side {
     port: 7401,
     column: Column::Fsync,
     ack: "fsync",
     nodes: ["fsync-primary", "fsync-secondary"],
     replica: "fsync-b",
+    ..OURS
+};
+const FSYNC_SOCKETS: Side = Side {
+    port: 7405,
+    column: Column::FsyncSockets,
+    transport: Some("plain"),
+    nodes: ["fsync-sockets-primary", "fsync-sockets-secondary"],
+    replica: "fsync-sockets-b",
+    ..FSYNC
+};
+const FSYNC_BEFORE: Side = Side {
+    port: 7406,
+    column: Column::FsyncBefore,
+    transport: None,
+    nodes: ["fsync-before-primary", "fsync-before-secondary"],
+    replica: "fsync-before-b",
+    ..FSYNC
 };
 const ASYNC: Side = Side {
     port: 7404,
@@ -293,7 +323,17 @@ const ASYNC: Side = Side {
     ack: "async",
     nodes: ["async-primary", "async-secondary"],
     replica: "async-b",
+    ..OURS
 };
+
+impl Side {
+    /// Returns the arguments that select the transport.
+    fn transport_args(&self) -> impl Iterator<Item = &'static str> {
+        self.transport
+            .into_iter()
+            .flat_map(|transport| ["--transport", transport])
+    }
+}
 
 const READY_WITHIN: Duration = Duration::from_secs(30);
 const IN_SYNC_WITHIN: Duration = Duration::from_secs(120);
@@ -411,7 +451,26 @@ impl Pair {
             probes: 0,
         };
         pair.in_sync()?;
+        pair.check_transport(rig)?;
         Ok(pair)
+    }
+
+    /// Fails if an engine has fallen back to another transport than its column names.
+    fn check_transport(&self, rig: &Rig) -> Result<()> {
+        let Some(expected) = self.side.transport else {
+            return Ok(());
+        };
+        for node in self.side.nodes {
+            let status = status(rig, node)?;
+            let transport = status
+                .pointer("/transport")
+                .or_else(|| status.pointer("/modules/0/transport"));
+            ensure!(
+                transport.is_some_and(|transport| transport["name"] == expected),
+                "{node} does not use the {expected} transport: {status}"
+            );
+        }
+        Ok(())
     }
 
     /// The primary alone, until it is mounted.
@@ -426,7 +485,8 @@ impl Pair {
         command
             .arg("--key")
             .arg(rig.path("key"))
-            .args(["--name", "bench", "--ack", side.ack, "--json"]);
+            .args(["--name", "bench", "--ack", side.ack, "--json"])
+            .args(side.transport_args());
         if rig.regime() == Regime::LowLatency {
             command.arg("--low-latency");
         }
@@ -580,20 +640,13 @@ impl Pair {
 
     /// The primary's counters, as status shows them.
     pub fn counters(&self, rig: &Rig) -> Result<Value> {
-        let status = self.status(rig)?;
+        let status = status(rig, self.side.nodes[0])?;
         let counters = status
             .pointer("/counters")
             .or_else(|| status.pointer("/modules/0/counters"));
         counters
             .cloned()
             .with_context(|| format!("status has no counters: {status}"))
-    }
-
-    /// What `understudy status --json` says of the primary.
-    fn status(&self, rig: &Rig) -> Result<Value> {
-        let said = run(understudy(rig, self.side.nodes[0]).args(["status", "bench", "--json"]))?;
-        serde_json::from_str(&said)
-            .with_context(|| format!("status said something unknown: {said}"))
     }
 
     /// `understudy verify`, until it has ended.
@@ -642,6 +695,12 @@ impl Pair {
     }
 }
 
+/// Returns the output of `understudy status --json` on `node`.
+fn status(rig: &Rig, node: &str) -> Result<Value> {
+    let output = run(understudy(rig, node).args(["status", "bench", "--json"]))?;
+    serde_json::from_str(&output).with_context(|| format!("cannot parse the status: {output}"))
+}
+
 fn receive(rig: &Rig, key: &Path, side: Side) -> Result<Server> {
     let mut command = understudy(rig, side.nodes[1]);
     command
@@ -652,7 +711,8 @@ fn receive(rig: &Rig, key: &Path, side: Side) -> Result<Server> {
     command
         .arg("--key")
         .arg(key)
-        .args(["--name", "bench", "--json"]);
+        .args(["--name", "bench", "--json"])
+        .args(side.transport_args());
     let log = rig.log(side.nodes[1]);
     let server = rig
         .hosts()
@@ -669,7 +729,7 @@ fn understudy(rig: &Rig, node: &str) -> Command {
         .options
         .before
         .as_deref()
-        .filter(|_| BEFORE.nodes.contains(&node));
+        .filter(|_| BEFORE.nodes.contains(&node) || FSYNC_BEFORE.nodes.contains(&node));
     let mut command = Command::new(earlier.unwrap_or(rig.binary()));
     for option in ["config", "state", "run"] {
         command

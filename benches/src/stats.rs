@@ -41,6 +41,11 @@ impl Bound {
     }
 }
 
+/// The lowest acceptable rate over io_uring, relative to plain sockets.
+pub const SOCKET_RATE: Bound = Bound::AtLeast(0.95);
+/// The same target for a latency.
+pub const SOCKET_LATENCY: Bound = Bound::AtMost(1.05);
+
 /// What a column is compared with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reference {
@@ -84,6 +89,19 @@ impl Aim {
         Aim {
             column: Column::Fsync,
             ..Aim::ours(metric, reference, bound)
+        }
+    }
+
+    /// Returns the target for io_uring: `column` (`ours` or `fsync`) reaches 0.95 of the speed of
+    /// the same configuration over plain sockets. `bound` is [`SOCKET_RATE`] or [`SOCKET_LATENCY`].
+    pub const fn io_uring(metric: &'static str, column: Column, bound: Bound) -> Aim {
+        let sockets = match column {
+            Column::Fsync => Column::FsyncSockets,
+            _ => Column::Sockets,
+        };
+        Aim {
+            column,
+            ..Aim::ours(metric, Reference::To(sockets), bound)
         }
     }
 

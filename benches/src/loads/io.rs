@@ -10,7 +10,7 @@ use super::files::{
 use super::{Load, Needs};
 use crate::options::Column;
 use crate::rig::Rig;
-use crate::stats::{Aim, Bound, Metric, Readings, Reference, Round};
+use crate::stats::{Aim, Bound, Metric, Readings, Reference, Round, SOCKET_LATENCY, SOCKET_RATE};
 use anyhow::{Context, Result};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -51,6 +51,8 @@ impl Load for Write4k {
             [
                 Aim::ours(P50, Reference::To(Column::Floor), Bound::AtMost(1.25)),
                 Aim::fsync(P50, Reference::To(Column::Fuse), Bound::AtMost(1.2)),
+                Aim::io_uring(P50, Column::Ours, SOCKET_LATENCY),
+                Aim::io_uring(P50, Column::Fsync, SOCKET_LATENCY),
             ]
         }
     }
@@ -61,7 +63,9 @@ impl Load for Write4k {
             Column::Fuse,
             Column::Raw,
             Column::Ours,
+            Column::Sockets,
             Column::Fsync,
+            Column::FsyncSockets,
         ]
     }
 
@@ -130,12 +134,21 @@ impl Load for Writers4 {
             [
                 Aim::ours(RATE, Reference::To(Column::Fuse), Bound::AtLeast(0.45)),
                 Aim::fsync(RATE, Reference::To(Column::Fuse), Bound::AtLeast(0.7)),
+                Aim::io_uring(RATE, Column::Ours, SOCKET_RATE),
+                Aim::io_uring(RATE, Column::Fsync, SOCKET_RATE),
             ]
         }
     }
 
     fn columns(&self) -> &'static [Column] {
-        &[Column::Plain, Column::Fuse, Column::Ours, Column::Fsync]
+        &[
+            Column::Plain,
+            Column::Fuse,
+            Column::Ours,
+            Column::Sockets,
+            Column::Fsync,
+            Column::FsyncSockets,
+        ]
     }
 
     fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
@@ -178,12 +191,21 @@ impl Load for SeqWrite {
             [
                 Aim::ours(SEQ_RATE, Reference::To(Column::Fuse), Bound::AtLeast(0.5)),
                 Aim::fsync(SEQ_RATE, Reference::To(Column::Fuse), Bound::AtLeast(0.7)),
+                Aim::io_uring(SEQ_RATE, Column::Ours, SOCKET_RATE),
+                Aim::io_uring(SEQ_RATE, Column::Fsync, SOCKET_RATE),
             ]
         }
     }
 
     fn columns(&self) -> &'static [Column] {
-        &[Column::Plain, Column::Fuse, Column::Ours, Column::Fsync]
+        &[
+            Column::Plain,
+            Column::Fuse,
+            Column::Ours,
+            Column::Sockets,
+            Column::Fsync,
+            Column::FsyncSockets,
+        ]
     }
 
     fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
@@ -253,7 +275,9 @@ impl Load for Fdatasync {
             Column::Fuse,
             Column::Raw,
             Column::Ours,
+            Column::Sockets,
             Column::Fsync,
+            Column::FsyncSockets,
         ]
     }
 

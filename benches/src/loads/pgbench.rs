@@ -5,7 +5,7 @@ use crate::options::Column;
 use crate::options::Regime;
 use crate::postgres::Database;
 use crate::rig::Rig;
-use crate::stats::{Aim, Bound, Metric, Readings, Reference, Round};
+use crate::stats::{Aim, Bound, Metric, Readings, Reference, Round, SOCKET_RATE};
 use anyhow::{Context, Result};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -74,7 +74,9 @@ impl Load for Pgbench {
                 Column::Plain,
                 Column::Fuse,
                 Column::Ours,
+                Column::Sockets,
                 Column::Fsync,
+                Column::FsyncSockets,
                 Column::Peer,
             ]
         }
@@ -135,7 +137,7 @@ impl Load for Pgbench {
     }
 }
 
-const NEAR: [Aim; 5] = [
+const NEAR: [Aim; 7] = [
     Aim::ours(TPS, Reference::To(Column::Peer), Bound::AtLeast(1.1)),
     Aim {
         regimes: &[Regime::AsIs],
@@ -147,6 +149,8 @@ const NEAR: [Aim; 5] = [
     },
     Aim::fsync(TPS, Reference::To(Column::Peer), Bound::AtLeast(1.3)),
     Aim::fsync(TPS, Reference::To(Column::Plain), Bound::AtLeast(0.75)),
+    Aim::io_uring(TPS, Column::Ours, SOCKET_RATE),
+    Aim::io_uring(TPS, Column::Fsync, SOCKET_RATE),
 ];
 
 const fn at(index: usize) -> Metric {
