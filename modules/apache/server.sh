@@ -14,7 +14,7 @@ fi
 if [ -r /etc/apache2/envvars ]; then
     # It reads variables that may be unset.
     set +u
-    # shellcheck disable=SC1091
+    # shellcheck disable=SC1091 # installed by Debian's apache2 package
     . /etc/apache2/envvars
     set -u
 fi

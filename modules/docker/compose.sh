@@ -56,9 +56,9 @@ stop_compose() {
     if forced; then
         say "forcing project $CONTAINER to end"
         # Without Compose, whose file may lie in a directory that is cut off. A list of words.
-        # shellcheck disable=SC2086
+        # shellcheck disable=SC2086 # one argument per container ID
         docker kill $compose_found > /dev/null 2>&1 || :
-        # shellcheck disable=SC2086
+        # shellcheck disable=SC2086 # one argument per container ID
         docker rm --force $compose_found > /dev/null || fail "docker could not remove the containers: they may still run"
     else
         say "stopping project $CONTAINER"

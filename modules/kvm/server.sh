@@ -32,7 +32,7 @@ talk() {
     talk_pipe=$1
     talk_token=$2
     shift 2
-    # shellcheck disable=SC2016
+    # shellcheck disable=SC2016 # the inner shell expands the parameters
     printf '%s\n' "$@" | timeout -k 1 "$CHECK_SECONDS" flock "$talk_pipe.lock" sh -c 'ulimit -v 262144; cat > "$1.in" && grep -m 1 -F -- "$2" "$1.out"' talk "$talk_pipe" "$talk_token"
 }
 

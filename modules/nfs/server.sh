@@ -5,7 +5,8 @@
 CHECK_SECONDS=${CHECK_SECONDS:-4}
 NFS_CONTROL=${NFS_CONTROL:-/proc/fs/nfsd}
 NFS_PIPES=${NFS_PIPES:-/run/rpc_pipefs}
-# There while the kernel's server is this module's.
+# This file exists while the kernel's NFS server belongs to this module.
+# shellcheck disable=SC2034 # used by start and stop
 NFS_OURS=$APP_RUN/nfsd
 
 # mounted TYPE FOLDER: the kernel's side of a service.

@@ -81,7 +81,7 @@ find_unit() {
 # setting NAME: as the configuration files say, with the server down or up.
 setting() {
     # PG_OPTIONS is a list of words.
-    # shellcheck disable=SC2086
+    # shellcheck disable=SC2086 # the setting is a list of words
     as "$PG_USER" "$PG_BIN/postgres" -D "$PG_DATA" ${PG_CONFIG:+-c "config_file=$PG_CONFIG"} $PG_OPTIONS -C "$1" 2> /dev/null
 }
 

@@ -75,7 +75,7 @@ start_container() {
     fi
     "$ENGINE" rm --force "$CONTAINER" > /dev/null 2>&1 || :
     # Lists of words.
-    # shellcheck disable=SC2086
+    # shellcheck disable=SC2086 # the setting is a list of words
     "$ENGINE" create --name "$CONTAINER" $CONTAINER_OPTIONS "$IMAGE" $CONTAINER_COMMAND > /dev/null || fail "$ENGINE could not make container $CONTAINER (above)"
     check_mounts "$CONTAINER"
     end_of_problems
@@ -95,7 +95,7 @@ progress() { say "state $(state_of "$CONTAINER"), health $(health_of "$CONTAINER
 
 # CHECK_COMMAND in the container: the application's own client, usually.
 inside() {
-    # shellcheck disable=SC2086
+    # shellcheck disable=SC2086 # the setting is a list of words
     timeout -k 1 "$CHECK_SECONDS" "$ENGINE" exec "$CONTAINER" $CHECK_COMMAND > /dev/null 2>&1
 }
 

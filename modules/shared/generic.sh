@@ -67,7 +67,7 @@ start_application() {
         remove "$app_file"
     done
     if [ -n "$UNIT_USED" ]; then
-        # shellcheck disable=SC2086
+        # shellcheck disable=SC2086 # the setting is a list of words
         own_units "$UNIT_USED" $APP_TRIGGERS
         triggers start
         say "starting $UNIT_USED"
@@ -90,7 +90,7 @@ stop_application() {
     if [ -n "$UNIT_USED" ]; then
         stop_unit "$UNIT_USED"
     elif ! forced; then
-        # shellcheck disable=SC2046
+        # shellcheck disable=SC2046 # one argument per process ID
         signal TERM $(processes)
     fi
     if forced; then

@@ -191,7 +191,7 @@ read_stat() {
     { while IFS= read -r stat_part; do stat_line=$stat_part; done < "/proc/$1/stat"; } 2> /dev/null
     [ -n "$stat_line" ] || return 1
     # The rest is numbers and one letter: splitting is what is wanted.
-    # shellcheck disable=SC2086
+    # shellcheck disable=SC2086 # splits the line into its fields
     set -- ${stat_line##*) }
     stat_state=$1
     stat_session=$4
@@ -219,7 +219,7 @@ linked() {
         shift
     done
     shift
-    # shellcheck disable=SC2046,SC2086
+    # shellcheck disable=SC2046,SC2086 # one argument per process directory
     find $(printf "%s/$linked_link " $linked_of) -maxdepth 0 \( "$@" \) -printf '%p\n' 2> /dev/null | while read -r linked_path; do
         printf '%s\n' "${linked_path%/"$linked_link"}"
     done
@@ -351,7 +351,7 @@ killed_within() {
     shift
     until nobody "$@"; do
         [ "$(now)" -lt "$killed_end" ] || return 1
-        # shellcheck disable=SC2046
+        # shellcheck disable=SC2046 # one argument per process ID
         signal KILL $("$@")
         sleep "$LOOK"
     done

@@ -34,7 +34,7 @@ processes() {
         unit_pid "$UNIT_USED"
         return
     fi
-    # shellcheck disable=SC2086
+    # shellcheck disable=SC2086 # the setting is a list of words
     in_session_of web $PROCESS_NAMES
 }
 
@@ -63,13 +63,13 @@ progress() { say "no answer from $CHECK_URL yet"; }
 
 start_server() {
     find_server
-    # shellcheck disable=SC2086
+    # shellcheck disable=SC2086 # the setting is a list of words
     own_units $UNITS
     test_configuration || fail "$PRODUCT does not accept its configuration (above): correct it, nothing was started"
     if [ -n "$(master)" ]; then
         say "$PRODUCT is running already"
     else
-        # shellcheck disable=SC2046
+        # shellcheck disable=SC2046 # one argument per process ID
         signal KILL $(processes)
         [ -z "$WEB_PID_FILE" ] || remove "$WEB_PID_FILE"
         say "starting $PRODUCT${UNIT_USED:+ as $UNIT_USED}"
