@@ -214,6 +214,7 @@ fn a_silent_peer_leaves_it_to_the_witness() {
 
 #[test]
 fn a_tiebreaker_that_answers_grants_and_one_that_does_not_holds_too_long() {
+    testbed::require_root();
     let (_silent, dead) = dead();
     let verdict = decide(settings(
         vec![dead],

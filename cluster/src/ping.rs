@@ -113,11 +113,13 @@ mod tests {
 
     #[test]
     fn loopback_answers_and_a_reserved_address_does_not() {
+        testbed::require_root();
         assert!(ping("127.0.0.1".parse().unwrap(), Duration::from_secs(60)).unwrap());
         assert!(!ping("240.0.0.1".parse().unwrap(), Duration::from_millis(50)).unwrap());
-        if std::path::Path::new("/proc/net/if_inet6").exists() {
-            assert!(ping("::1".parse().unwrap(), Duration::from_secs(60)).unwrap());
+        if std::net::UdpSocket::bind(("::1", 0)).is_err() {
+            return testbed::skip("the loopback interface has no IPv6 address");
         }
+        assert!(ping("::1".parse().unwrap(), Duration::from_secs(60)).unwrap());
     }
 
     #[test]

@@ -140,6 +140,7 @@ fn follows(client: &Namespace, wanted: &[&str]) {
 }
 
 fn traffic_follows(method: &str) {
+    testbed::require_root();
     let program = "/usr/sbin/haproxy";
     assert!(
         fs::exists(program).unwrap(),

@@ -604,6 +604,7 @@ pub fn map_counters(memory: BorrowedFd<'_>, count: usize) -> Sys<&'static [Share
 pub fn in_private_mounts<T: Send>(test: impl FnOnce() -> T + Send) -> T {
     use rustix::mount::{MountPropagationFlags, mount_change};
     use rustix::thread::{UnshareFlags, unshare_unsafe};
+    testbed::require_root();
     let run = || {
         // SAFETY: NEWNS takes no descriptors away; the thread gets its own working directory and
         // root, which nothing in these tests shares.
@@ -705,6 +706,7 @@ mod tests {
     /// Inode numbers are used again: opening by the handle of what was removed meets the making of something new.
     #[test]
     fn a_handle_of_the_past_is_stale_and_nothing_else() {
+        testbed::require_root();
         let temp = tempfile::tempdir().unwrap();
         let root = std::fs::File::open(temp.path()).unwrap();
         let over = std::sync::atomic::AtomicBool::new(false);

@@ -27,7 +27,8 @@ static NEXT: AtomicU32 = AtomicU32::new(0);
 
 /// Runs `body` as the scenario `name`; after `limit` its hosts lose power and the test fails.
 pub fn scenario(name: &str, limit: Duration, body: impl FnOnce(&Arc<Lab>) + Send + 'static) {
-    // Building is not the scenario's time.
+    testbed::require_root();
+    // Build the binary first, so that compiling does not count towards the deadline.
     understudy();
     let lab = Lab::new(name);
     let (done, ended) = channel();
@@ -162,10 +163,16 @@ impl Drop for Lab {
     }
 }
 
-/// Where scratch directories are made: a real disk, not memory.
+/// Returns the parent of the scratch directories, which must be on a disk. Other users cannot
+/// write to root's, so each has a separate one.
 fn base() -> PathBuf {
-    std::env::var_os("UNDERSTUDY_TEST_DIR")
-        .map_or_else(|| PathBuf::from("/var/tmp/understudy-tests"), PathBuf::from)
+    if let Some(dir) = std::env::var_os("UNDERSTUDY_TEST_DIR") {
+        return dir.into();
+    }
+    match rustix::process::geteuid().as_raw() {
+        0 => "/var/tmp/understudy-tests".into(),
+        uid => format!("/var/tmp/understudy-tests-{uid}").into(),
+    }
 }
 
 /// Removes what test processes that no longer live have left. Their hosts ended with them: a

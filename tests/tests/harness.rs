@@ -129,6 +129,7 @@ fn power_off_ends_every_process() {
 
 #[test]
 fn a_host_ends_with_its_test() {
+    testbed::require_root();
     // A test process that is killed: the pipe to the host's first process closes with it.
     let hand = tests::lab::hand();
     let script = format!(

@@ -7,7 +7,7 @@ use tests::sim::{Bad, Plan, Rule, Simulator, Tell, bad};
 
 mod transcripts;
 
-/// In a debug build a minute's worth; `UNDERSTUDY_SOAK=N` plays N times as many.
+/// Histories in the full tier, about a minute's worth. `UNDERSTUDY_SOAK=N` multiplies them by N.
 const HISTORIES: u64 = 30_000;
 
 #[test]
@@ -19,8 +19,9 @@ fn no_history_breaks_a_promise() {
         .unwrap_or(1);
     let simulator = Simulator::new(Bad::default());
     let begun = Instant::now();
+    let histories = testbed::cases_for_tier(HISTORIES) * soak;
     let (mut slowest, mut acknowledged) = (0, 0);
-    for n in 0..HISTORIES * soak {
+    for n in 0..histories {
         let plan = Plan::of(first.wrapping_add(n));
         let outcome = simulator.play(&plan, Tell::Nothing);
         if let Some(failure) = &outcome.failure {
@@ -31,7 +32,7 @@ fn no_history_breaks_a_promise() {
     }
     eprintln!(
         "simulation: {} histories, {acknowledged} operations acknowledged, ready after at most {slowest} virtual ms, in {:.1} s",
-        HISTORIES * soak,
+        histories,
         begun.elapsed().as_secs_f64()
     );
 }
@@ -176,7 +177,7 @@ fn the_same_seed_is_the_same_history() {
 
 /// For work on the cores: how many histories break which promise, and one of each told in full.
 #[test]
-#[ignore = "a tool: prints what breaks, and proves nothing"]
+#[ignore = "a measurement"]
 fn survey() {
     let first = rng::seed("survey");
     let soak: u64 = std::env::var("UNDERSTUDY_SOAK")

@@ -179,6 +179,7 @@ mod tests {
     /// The test again, in a process with a network of its own.
     #[test]
     fn addresses_come_and_go() {
+        testbed::require_root();
         if std::env::var_os(INSIDE).is_some() {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()

@@ -559,6 +559,7 @@ mod tests {
     /// process of its own, which has what a daemon's unit may set, and more.
     #[test]
     fn what_the_daemon_is_like_is_not_handed_on() {
+        testbed::require_root();
         const INSIDE: &str = "UNDERSTUDY_TEST_ODD";
         let look = "cat /proc/self/limits /proc/self/status; ls -l /proc/self/fd; env; echo oom $(cat /proc/self/oom_score_adj); \
                     echo umask $(umask); echo nice $(nice); echo slack $(cat /proc/$$/timerslack_ns); echo io $(ionice -p $$)";

@@ -176,6 +176,7 @@ mod tests {
     }
 
     fn volume(path: &std::path::Path) -> Volume {
+        testbed::require_root();
         use rustix::fs::{Mode, OFlags};
         let root =
             rustix::fs::open(path, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();

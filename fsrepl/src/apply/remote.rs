@@ -486,6 +486,7 @@ mod tests {
     /// A peer could remove or replace what a replica keeps for itself, and so its identity.
     #[test]
     fn the_hidden_directory_is_no_name_of_a_peer() {
+        testbed::require_root();
         let temp = tempfile::tempdir().unwrap();
         std::fs::create_dir(temp.path().join(HIDDEN)).unwrap();
         std::fs::write(temp.path().join("file"), "").unwrap();

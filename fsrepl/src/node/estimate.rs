@@ -126,6 +126,7 @@ mod tests {
 
     #[test]
     fn counts_what_is_marked_and_what_was_born_since() {
+        testbed::require_root();
         let temp = tempfile::tempdir().unwrap();
         let root = rustix::fs::open(
             temp.path(),

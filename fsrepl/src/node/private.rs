@@ -205,6 +205,7 @@ mod tests {
 
     #[test]
     fn follows_links_to_the_directory() {
+        testbed::require_root();
         let temp = tempfile::tempdir().unwrap();
         let real = temp.path().join("real");
         fs::create_dir(&real).unwrap();
@@ -216,6 +217,7 @@ mod tests {
     /// The application's user owned the directory above, as Debian makes it, and had root write into any empty directory.
     #[test]
     fn follows_no_link_of_somebody_else() {
+        testbed::require_root();
         let temp = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(temp.path().join("real/data")).unwrap();
         std::os::unix::fs::symlink("real", temp.path().join("15")).unwrap();

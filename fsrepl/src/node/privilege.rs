@@ -180,6 +180,7 @@ mod tests {
 
     #[test]
     fn this_machine_can_run_the_tests() {
+        testbed::require_root();
         check(true).unwrap();
     }
 
@@ -203,6 +204,7 @@ mod tests {
     /// In a process of its own: the settings are the whole process's and inherited.
     #[test]
     fn a_protected_process() {
+        testbed::require_root();
         const INSIDE: &str = "UNDERSTUDY_TEST_PROTECT";
         if std::env::var_os(INSIDE).is_some() {
             protect();
@@ -240,8 +242,10 @@ mod tests {
 
     #[test]
     fn the_latency_request_is_held() {
-        if Path::new("/dev/cpu_dma_latency").exists() {
-            drop(LowLatency::hold().unwrap());
+        testbed::require_root();
+        if !Path::new("/dev/cpu_dma_latency").exists() {
+            return testbed::skip("/dev/cpu_dma_latency is missing");
         }
+        drop(LowLatency::hold().unwrap());
     }
 }

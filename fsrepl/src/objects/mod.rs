@@ -576,6 +576,7 @@ mod tests {
 
     #[test]
     fn what_was_opened_before_a_close_is_not_kept() {
+        testbed::require_root();
         let temp = tempfile::tempdir().unwrap();
         std::fs::write(temp.path().join("file"), "").unwrap();
         let flags = rustix::fs::OFlags::RDONLY | rustix::fs::OFlags::DIRECTORY;

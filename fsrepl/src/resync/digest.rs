@@ -332,6 +332,7 @@ mod tests {
 
     #[test]
     fn holes_are_not_the_zeros_that_are_written() {
+        testbed::require_root();
         let temp = tempfile::tempdir().unwrap();
         let file = std::fs::File::create(temp.path().join("file")).unwrap();
         let block = COMPARE_BLOCK as u64;

@@ -97,7 +97,7 @@ fn a_byte_behind_the_page_cache_is_found_by_direct_reading() {
     )
     .is_err()
     {
-        // A file system without it: said so instead of finding anything.
+        // Without O_DIRECT, `verify` must report that instead of a result.
         assert!(matches!(
             verify(
                 &pair,
@@ -108,7 +108,7 @@ fn a_byte_behind_the_page_cache_is_found_by_direct_reading() {
             ),
             Err(VerifyError::NotDirect(_))
         ));
-        return;
+        return testbed::skip("the temporary directory does not support O_DIRECT; set TMPDIR");
     }
     assert_eq!(
         verify(

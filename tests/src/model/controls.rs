@@ -29,6 +29,7 @@ fn readable_hand(lab: &Lab) -> PathBuf {
 
 #[test]
 fn two_plain_directories_agree() {
+    testbed::require_root();
     let lab = Lab::new("model-plain");
     let hand = readable_hand(&lab);
     let roots = [lab.dir.join("one"), lab.dir.join("two")];
@@ -47,6 +48,7 @@ fn two_plain_directories_agree() {
 
 #[test]
 fn a_file_system_that_lacks_something_is_found() {
+    testbed::require_root();
     let lab = Lab::new("model-control");
     let hand = readable_hand(&lab);
     let plain = lab.dir.join("plain");

@@ -12,6 +12,7 @@ use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 fn twins(name: &str) -> (std::sync::Arc<Lab>, PathBuf, PathBuf) {
+    testbed::require_root();
     let lab = Lab::new(name);
     let (left, right) = (lab.dir.join("left"), lab.dir.join("right"));
     fs::create_dir(&left).unwrap();

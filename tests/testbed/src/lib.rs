@@ -8,7 +8,7 @@ pub mod net;
 mod prerequisite;
 pub mod sql;
 
-pub use prerequisite::skip;
+pub use prerequisite::{SlowSuite, cases_for_tier, require_root, serialize_tests, skip};
 
 use std::io::{self, Read, Write};
 use std::process::{Child, Command, Output, Stdio};

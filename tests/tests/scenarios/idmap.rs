@@ -40,10 +40,11 @@ fn owners_are_mapped_and_nobody_gains_a_privilege() {
             pair.dir_a.as_os_str(),
         ]);
         if !mounted.status.success() {
-            return assert!(
+            assert!(
                 pair.primary().stderr().contains("need Linux 6.12"),
                 "{mounted:?}"
             );
+            return testbed::skip("idmapped FUSE mounts need Linux 6.12 or later");
         }
         pair.a.run(["sh", "-c", WORK]);
         assert!(

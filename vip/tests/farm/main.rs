@@ -9,15 +9,13 @@ mod nodes;
 use clients::{Long, Saw, ask, ask_from, datagram};
 use nodes::{BY_IP, BY_PORT, DATAGRAMS, Servers, V4, V6, name, wait};
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::sync::{Mutex, MutexGuard};
 
-/// One farm at a time: each has threads enough.
-fn alone() -> MutexGuard<'static, ()> {
-    static ALONE: Mutex<()> = Mutex::new(());
-    ALONE
-        .lock()
-        .unwrap_or_else(|poisoned| poisoned.into_inner())
+/// Runs one farm at a time, because each has enough threads to occupy a small machine.
+fn alone() -> File {
+    testbed::require_root();
+    testbed::serialize_tests()
 }
 
 fn vip(ip: &str, port: u16) -> SocketAddr {

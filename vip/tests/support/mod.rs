@@ -23,6 +23,7 @@ const PORT: u16 = 7000;
 
 /// Runs the test again, in a process with a network of its own.
 pub fn in_own_network(test: &str, work: impl FnOnce()) {
+    testbed::require_root();
     if std::env::var(INSIDE).is_ok_and(|inside| inside == test) {
         return work();
     }

@@ -162,6 +162,7 @@ fn ports_held_by_others() {
 
 #[test]
 fn interfaces_users_programs_and_units() {
+    testbed::require_root();
     let folder = Folder::new();
     let data = Removed(sound(&folder, 7));
     std::os::unix::fs::chown(&data.0, Some(3_999_999_998), Some(3_999_999_998)).unwrap();

@@ -319,9 +319,11 @@ mod tests {
 
     #[test]
     fn loopback_answers() {
+        testbed::require_root();
         ping("127.0.0.1".parse().unwrap(), Duration::from_secs(30)).unwrap();
-        if std::net::UdpSocket::bind(("::1", 0)).is_ok() {
-            ping("::1".parse().unwrap(), Duration::from_secs(30)).unwrap();
+        if std::net::UdpSocket::bind(("::1", 0)).is_err() {
+            return testbed::skip("the loopback interface has no IPv6 address");
         }
+        ping("::1".parse().unwrap(), Duration::from_secs(30)).unwrap();
     }
 }

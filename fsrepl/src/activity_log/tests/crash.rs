@@ -181,7 +181,7 @@ fn unmarked_in(run: &Run, cut: usize, blocks: &[Block]) -> Result<(), String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 150, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(testbed::cases_for_tier(150) as u32))]
 
     #[test]
     fn no_cut_loses_a_mark(

@@ -182,7 +182,7 @@ fn the_note_is_kept() {
 #[test]
 fn works_without_direct_writes() {
     let Ok(dir) = tempfile::tempdir_in("/dev/shm") else {
-        return;
+        return testbed::skip("/dev/shm is not writable");
     };
     let handle = fs::File::open(dir.path()).unwrap();
     let activity_log = ActivityLog::create(&handle, SMALL).unwrap();
@@ -202,7 +202,7 @@ fn works_without_direct_writes() {
 
 /// `cargo test --release -p fsrepl activity_log -- --ignored --nocapture figures`
 #[test]
-#[ignore = "prints figures"]
+#[ignore = "a measurement"]
 #[allow(clippy::print_stdout)]
 fn figures() {
     use std::time::Instant;

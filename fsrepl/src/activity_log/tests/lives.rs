@@ -5,7 +5,7 @@
 use super::disk::{Dice, Lie, SimDisk, blocks};
 use super::*;
 
-/// Lives in one run of the test. `UNDERSTUDY_SOAK=N` runs N times as many.
+/// Cases in the full tier. `UNDERSTUDY_SOAK=N` multiplies them by N.
 const LIVES: u64 = 2000;
 /// Where nothing is said: a run that fails must fail again.
 const USUAL: u64 = 20_261_123;
@@ -358,13 +358,14 @@ fn no_life_loses_a_mark() {
         .and_then(|n| n.parse().ok())
         .unwrap_or(1);
     let first = seed();
-    // A few looked at in every call, many looked at now and then.
-    let (wrong, judged) = lives(first, LIVES / 40 * soak, None, 1);
+    let count = testbed::cases_for_tier(LIVES);
+    // A few cases check a power cut at every call; the others check a sample of the calls.
+    let (wrong, judged) = lives(first, count / 40 * soak, None, 1);
     assert_eq!(wrong, None, "the life with that seed");
-    let (wrong, more) = lives(first.wrapping_add(1 << 32), LIVES * soak, None, 60);
+    let (wrong, more) = lives(first.wrapping_add(1 << 32), count * soak, None, 60);
     assert_eq!(wrong, None, "the life with that seed");
     assert!(
-        judged + more > LIVES,
+        judged + more > count,
         "only {judged} + {more} power cuts were looked at"
     );
 }

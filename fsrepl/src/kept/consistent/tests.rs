@@ -67,7 +67,7 @@ fn seeds(usual: u64) -> Vec<u64> {
     };
     match number("UNDERSTUDY_SEED") {
         Some(seed) => vec![seed],
-        None => (0..number("UNDERSTUDY_SEEDS").unwrap_or(usual)).collect(),
+        None => (0..number("UNDERSTUDY_SEEDS").unwrap_or(testbed::cases_for_tier(usual))).collect(),
     }
 }
 

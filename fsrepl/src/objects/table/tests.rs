@@ -71,6 +71,7 @@ fn ids(known: &[(ObjectId, Kind)]) -> Vec<u64> {
 
 #[test]
 fn what_was_committed_is_there_after_a_crash_and_what_is_younger_is_not() {
+    testbed::require_root();
     let place = Place::new();
     let objects = place.open();
     place.file("old");
@@ -253,6 +254,7 @@ fn ids_above_a_floor_are_forgotten_in_memory_and_on_disk() {
 
 #[test]
 fn nothing_but_the_root_survives_a_clear() {
+    testbed::require_root();
     let place = Place::new();
     let objects = place.open();
     let id = objects.table.add(made_up(5)).unwrap();
@@ -569,7 +571,7 @@ fn commits_and_trims_beside_changes() {
 
 /// `cargo test --release -p fsrepl how_long -- --ignored --nocapture`
 #[test]
-#[ignore = "says how long things take, and checks nothing"]
+#[ignore = "a measurement"]
 fn how_long_it_takes() {
     let place = Place::new();
     let objects = place.open();

@@ -339,6 +339,7 @@ impl Pair {
 
     /// The same where these patterns stay local.
     pub fn excluding(slots: usize, patterns: &[&str]) -> Pair {
+        testbed::require_root();
         let exclude = Exclude::new(
             &patterns
                 .iter()

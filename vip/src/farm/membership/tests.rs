@@ -490,7 +490,7 @@ fn fault(servers: Member) -> impl Strategy<Value = Fault> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(30))]
+    #![proptest_config(ProptestConfig::with_cases(testbed::cases_for_tier(30) as u32))]
 
     /// Whatever dies, returns, drains: no bucket is ever accepted by two, and it all comes to rest.
     #[test]

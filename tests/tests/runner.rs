@@ -1,0 +1,208 @@
+//! Controls for `tests/run`: a copy of it runs a small workspace whose tests fail, crash, hang and
+//! skip, and its summary must report each of them.
+
+#![allow(clippy::unwrap_used)] // A panic is how a test fails.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+use tests::lab::Lab;
+
+const CONTROLS: &str = r#"
+#![allow(dead_code)]
+mod prerequisite;
+use prerequisite::*;
+const SLOW: SlowSuite = SlowSuite { name: "example", files: &[] };
+const INCOMPLETE: SlowSuite = SlowSuite { name: "example", files: &["/no/such/tool"] };
+
+#[test] fn good_passes() {}
+#[test] fn good_lacks_a_tool() { skip("no tool") }
+#[test] fn good_lacks_it_in_a_thread() { std::thread::spawn(|| skip("no tool")).join().unwrap() }
+#[test] fn good_needs_root() { require_root() }
+#[test] #[should_panic] fn good_needs_root_to_panic() { require_root(); panic!() }
+#[test] fn good_is_slow() { if SLOW.should_run() {} }
+#[test] fn good_is_slow_and_lacks_a_file() { assert!(!INCOMPLETE.should_run()) }
+#[test] #[ignore = "a measurement"] fn good_is_ignored() {}
+
+#[test] fn bad_fails() { panic!("the cause") }
+#[test] fn bad_skips_then_fails() { skip("no tool"); panic!() }
+#[test] fn bad_crashes() { std::process::abort() }
+#[test] fn bad_exits_early() { std::process::exit(0) }
+#[test] fn hangs() { loop { std::thread::park() } }
+"#;
+
+/// A workspace with a copy of `tests/run` and the tests above.
+struct Workspace(Arc<Lab>);
+
+/// The exit status and standard output of `tests/run`.
+struct Report(Option<i32>, String);
+
+impl Workspace {
+    fn new() -> Workspace {
+        let workspace = Workspace(Lab::new("runner"));
+        let manifest = "[package]\nname = \"sample\"\nedition = \"2024\"\n[workspace]\n";
+        workspace.write("Cargo.toml", manifest);
+        workspace.write("src/lib.rs", "");
+        workspace.write("tests/controls/main.rs", CONTROLS);
+        workspace.write(
+            "tests/controls/prerequisite.rs",
+            include_str!("../testbed/src/prerequisite.rs"),
+        );
+        workspace.write("tests/setup", "#!/bin/sh\necho \"setup with '$*'\"\n");
+        workspace.write("tests/fuzz/run", "#!/bin/sh\n[ \"$1\" -gt 0 ]\n");
+        let source = Path::new(env!("CARGO_MANIFEST_DIR"));
+        let mut copy = Command::new("cp");
+        copy.arg("-r")
+            .args([source.join("run"), source.join("runner")])
+            .arg(workspace.0.dir.join("tests"));
+        testbed::run(&mut copy, "").unwrap();
+        workspace
+    }
+
+    /// Writes an executable file.
+    fn write(&self, name: &str, content: &str) {
+        let path = self.0.dir.join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(&path, content).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+    }
+
+    fn run(&self, arguments: &[&str], variables: &[(&str, &str)]) -> Report {
+        // Keep only what finds the toolchain: the other variables belong to the outer run.
+        let inherited = std::env::vars_os().filter(|(name, _)| {
+            [
+                "PATH",
+                "HOME",
+                "CARGO_HOME",
+                "RUSTUP_HOME",
+                "RUSTUP_TOOLCHAIN",
+            ]
+            .iter()
+            .any(|kept| name == kept)
+        });
+        let output = Command::new(self.0.dir.join("tests/run"))
+            .args(arguments)
+            .env_clear()
+            .envs(inherited)
+            .envs(variables.iter().copied())
+            .output()
+            .unwrap();
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        eprintln!("{stdout}{}", String::from_utf8_lossy(&output.stderr));
+        Report(output.status.code(), stdout)
+    }
+}
+
+impl Report {
+    #[track_caller]
+    fn ends(self, status: i32, last_line: &str) -> Report {
+        assert_eq!(
+            (self.0, self.1.lines().last()),
+            (Some(status), Some(last_line))
+        );
+        self
+    }
+
+    #[track_caller]
+    fn contains(self, text: &str) -> Report {
+        assert!(self.1.contains(text), "missing from the output: {text}");
+        self
+    }
+}
+
+#[test]
+fn skipped_tests_are_grouped_by_reason_and_do_not_pass() {
+    let report = Workspace::new()
+        .run(&["--quick", "good_"], &[])
+        .ends(0, "1 passed, 0 failed, 7 skipped")
+        .contains(
+            "Skipped: no tool\n    sample/controls::good_lacks_a_tool\n    \
+             sample/controls::good_lacks_it_in_a_thread\n",
+        )
+        .contains("without --quick\n    sample/controls::good_needs_root\n")
+        .contains("--full\n    sample/controls::good_is_slow\n")
+        .contains("a measurement\n    sample/controls::good_is_ignored\n");
+    assert!(!report.1.contains("setup with"));
+}
+
+#[test]
+fn under_ci_only_missing_prerequisites_become_failures() {
+    Workspace::new()
+        .run(&["--quick", "good_"], &[("CI", "true")])
+        .ends(1, "1 passed, 2 failed, 5 skipped")
+        .contains("    sample/controls::good_lacks_a_tool: exit status 101");
+}
+
+#[test]
+fn failures_and_crashes_are_named_and_other_tests_still_run() {
+    Workspace::new()
+        .run(&["--quick", "bad_", "good_passes"], &[])
+        .ends(1, "1 passed, 4 failed, 0 skipped")
+        .contains("the cause")
+        .contains("    sample/controls::bad_fails: exit status 101")
+        .contains("    sample/controls::bad_skips_then_fails: exit status 101")
+        .contains("    sample/controls::bad_crashes: killed by signal 6")
+        .contains("    sample/controls::bad_exits_early: exited without reporting a result");
+}
+
+#[test]
+fn a_hanging_test_is_named() {
+    Workspace::new()
+        .run(&["--quick", "hangs"], &[("UNDERSTUDY_TEST_TIMEOUT", "1")])
+        .ends(1, "0 passed, 1 failed, 0 skipped")
+        .contains("    sample/controls::hangs: timed out");
+}
+
+#[test]
+fn a_program_that_crashes_at_startup_is_named() {
+    let workspace = Workspace::new();
+    workspace.write(
+        "tests/startup.rs",
+        r#"extern "C" fn crash() { std::process::abort() }
+        #[used] #[unsafe(link_section = ".init_array")] static CRASH: extern "C" fn() = crash;"#,
+    );
+    workspace
+        .run(&["--quick", "good_passes"], &[])
+        .ends(1, "1 passed, 1 failed, 0 skipped")
+        .contains("    sample/startup: crashed or hung");
+}
+
+#[test]
+fn a_program_that_does_not_compile_is_named() {
+    let workspace = Workspace::new();
+    workspace.write("tests/broken.rs", "not Rust");
+    workspace
+        .run(&["--quick"], &[])
+        .ends(1, "0 passed, 1 failed, 0 skipped")
+        .contains("    sample (test \"broken\"): does not compile");
+}
+
+#[test]
+fn a_filter_that_matches_nothing_fails() {
+    Workspace::new()
+        .run(&["--quick", "misspelt"], &[])
+        .ends(1, "0 passed, 1 failed, 0 skipped");
+}
+
+#[test]
+fn higher_tiers_run_setup_and_more_tests() {
+    testbed::require_root();
+    let workspace = Workspace::new();
+    let filters = ["good_", "fuzz", "doctests"];
+    workspace
+        .run(&filters, &[])
+        .ends(0, "4 passed, 0 failed, 6 skipped")
+        .contains("setup with ''");
+    workspace
+        .run(&[&["--full"], &filters[..]].concat(), &[])
+        .ends(0, "6 passed, 0 failed, 4 skipped")
+        .contains("setup with '--full'")
+        .contains("Skipped: /no/such/tool is missing");
+    workspace.write("tests/setup", "#!/bin/sh\nexit 1\n");
+    workspace
+        .run(&[], &[])
+        .ends(1, "0 passed, 1 failed, 0 skipped")
+        .contains("    tests/setup: exit status 1");
+}
