@@ -4,8 +4,17 @@
 use std::process::Command;
 use tests::lab::understudy;
 
+const PACKAGING: testbed::SlowSuite = testbed::SlowSuite {
+    name: "packaging",
+    files: &["/usr/bin/lintian", "/usr/bin/man"],
+};
+
 #[test]
 fn installed_and_removed() {
+    if !PACKAGING.should_run() {
+        return;
+    }
+    testbed::require_root();
     let story = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/packages/story");
     let mut command = Command::new("timeout");
     command.args([

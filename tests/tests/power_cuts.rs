@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 use tests::lab::scenario;
-use tests::machines::{Story, deck};
+use tests::machines::{GUESTS, Story, deck};
 use tests::rng::{Rng, seed};
 
 /// Every kind is among them. `UNDERSTUDY_POWER_CUTS=20` takes seven minutes on two cores that do nothing else.
@@ -19,6 +19,9 @@ fn cuts() -> usize {
 
 #[test]
 fn nothing_flushed_is_lost_and_nothing_changed_is_unmarked() {
+    if !GUESTS.should_run() {
+        return;
+    }
     let cuts = cuts();
     scenario("power", LIMIT_BEGIN + LIMIT_CUT * cuts as u32, move |lab| {
         let seed = seed("power cuts");
@@ -35,6 +38,9 @@ fn nothing_flushed_is_lost_and_nothing_changed_is_unmarked() {
 /// The control: were flushes not kept, the same judge would say so.
 #[test]
 fn disks_that_lie_about_flushes_are_found_out() {
+    if !GUESTS.should_run() {
+        return;
+    }
     scenario("lying", LIMIT_BEGIN + LIMIT_CUT, |lab| {
         let mut story = Story::begin(lab, seed("lying disks"));
         let (flushed, missing) = story.with_lying_disks();

@@ -4,8 +4,8 @@
 //!
 //! `UNDERSTUDY_REBOOTS=20` for as many of the primary; the time without service of each is printed.
 
-#![expect(clippy::print_stdout, reason = "it is its own harness")]
-
+#[path = "systemd/apt.rs"]
+mod apt;
 #[path = "systemd/coming_from.rs"]
 mod coming_from;
 
@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+use testbed::SlowSuite;
 use tests::cluster::client::enter;
 use tests::engine::wait_for;
 use tests::hosts::{Host, nic, only_child};
@@ -34,91 +35,88 @@ const CONNECT: Duration = Duration::from_millis(250);
 const ANSWER: Duration = Duration::from_secs(10);
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 100);
 
-type Story = fn(&Arc<Lab>, &Path);
-const STORIES: [(&str, Story); 3] = [
-    ("systemd-console", by_the_console),
-    ("systemd-coming-from", coming_from::story),
-    ("systemd-reboots", story),
-];
+const SLOW: SlowSuite = SlowSuite {
+    name: "systemd beyond the quick start",
+    files: &[],
+};
 
-/// The usual harness knows no test that finds out when it runs that it cannot.
-fn main() {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let filters: Vec<&String> = words.iter().filter(|word| !word.starts_with('-')).collect();
-    let (mut passed, mut ignored) = (0, 0);
-    if words.iter().any(|word| word == "--list") {
-        return STORIES
-            .iter()
-            .for_each(|(name, _)| println!("{name}: test"));
-    }
-    let image = LazyLock::new(image);
-    for (name, story) in STORIES.into_iter().filter(|(name, _)| {
-        filters.is_empty() || filters.iter().any(|filter| name.contains(*filter))
-    }) {
-        match (*image).clone() {
-            Err(why) => {
-                println!("test {name} ... ignored, {why}");
-                ignored += 1;
-            }
-            Ok(image) => {
-                scenario(name, LIMIT + SOON * reboots(), move |lab| {
-                    story(lab, &image)
-                });
-                println!("test {name} ... ok");
-                passed += 1;
-            }
-        }
-    }
-    println!(
-        "\ntest result: ok. {passed} passed; 0 failed; {ignored} ignored; 0 measured; {} filtered out",
-        STORIES.len() - passed - ignored
-    );
+#[test]
+fn quick_start_survives_upgrade_and_reboots() {
+    run_with_image("systemd-reboots", "base", story);
 }
 
-/// Where the machines' system is; why there can be none.
-fn image() -> Result<PathBuf, String> {
-    for tool in ["systemd-nspawn", "debootstrap"] {
-        let found = Command::new(tool).arg("--version").output().is_ok();
-        found
-            .then_some(())
-            .ok_or_else(|| format!("{tool} is missing: run tests/setup"))?;
+#[test]
+fn console_takes_over_a_running_postgresql() {
+    if SLOW.should_run() {
+        run_with_image("systemd-console", "base", by_the_console);
     }
-    let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let (tools, scripts) = (here.join("../target/tools"), here.join("tests/systemd"));
-    fs::create_dir_all(&tools).map_err(|why| why.to_string())?;
-    let image = tools
-        .canonicalize()
-        .map_err(|why| why.to_string())?
-        .join("debian-12");
-    let mut attempt = Command::new("unshare");
-    attempt
-        .args([
-            "--net",
-            "--mount",
-            "--pid",
-            "--ipc",
-            "--uts",
-            "--fork",
-            "--kill-child",
-            "--mount-proc",
-        ])
-        .arg(scripts.join("boot"));
-    for (what, mut command) in [
-        ("an image of Debian 12", Command::new(scripts.join("image"))),
-        ("a machine", attempt),
+}
+
+#[test]
+fn migrates_from_a_unit_keepalived_and_pacemaker() {
+    if SLOW.should_run() {
+        run_with_image("systemd-coming-from", "pacemaker", coming_from::story);
+    }
+}
+
+#[test]
+fn setup_leaves_services_alone() {
+    if SLOW.should_run() {
+        run_with_image("systemd-apt", "base", apt::check_installation);
+    }
+}
+
+/// Runs `body` as a scenario with the given variant of `systemd/image`, or skips the test.
+fn run_with_image(name: &str, variant: &str, body: fn(&Arc<Lab>, &Path)) {
+    testbed::require_root();
+    // The tests share `target/packages`, and two machines are enough load for two cores.
+    let _lock = testbed::serialize_tests();
+    match prepare_image(variant) {
+        Ok(image) => scenario(name, LIMIT + SOON * reboots(), move |lab| body(lab, &image)),
+        Err(reason) => testbed::skip(&reason),
+    }
+}
+
+/// Creates the image unless it exists, checks that it can boot here, and returns its path.
+/// The error is the reason for skipping the test.
+fn prepare_image(variant: &str) -> Result<PathBuf, String> {
+    for tool in ["systemd-nspawn", "debootstrap"] {
+        if Command::new(tool).arg("--version").output().is_err() {
+            return Err(format!("{tool} is missing; run tests/setup"));
+        }
+    }
+    let package = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let (tools, scripts) = (
+        package.join("../target/tools"),
+        package.join("tests/systemd"),
+    );
+    fs::create_dir_all(&tools).expect("create target/tools");
+    let tools = tools.canonicalize().expect("resolve target/tools");
+    let image = tools.join(format!("systemd-{variant}"));
+
+    let mut create = Command::new(scripts.join("image"));
+    create.arg(&tools).arg(variant);
+    let mut boot = Command::new("unshare");
+    boot.args(["--net", "--mount", "--pid", "--ipc", "--uts"])
+        .args(["--fork", "--kill-child", "--mount-proc"])
+        .arg(scripts.join("boot"))
+        .arg(&image);
+    for (action, mut command) in [
+        ("create the Debian 12 image", create),
+        ("run systemd-nspawn", boot),
     ] {
-        let output = command
-            .arg(&image)
-            .output()
-            .map_err(|why| format!("{what} cannot be made: {why}"))?;
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        let last = || {
-            format!(
-                "{what} cannot be made: {}",
-                said.lines().last().unwrap_or("no reason is given")
-            )
-        };
-        output.status.success().then_some(()).ok_or_else(last)?;
+        let output = command.output().expect("start the script");
+        if !output.status.success() {
+            let [stdout, stderr] =
+                [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+            eprintln!("{stdout}{stderr}");
+            // debootstrap reports errors on standard output.
+            let cause = stderr.lines().last().or(stdout.lines().last());
+            return Err(format!(
+                "failed to {action}: {}",
+                cause.unwrap_or("no output")
+            ));
+        }
     }
     Ok(image)
 }

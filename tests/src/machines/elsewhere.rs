@@ -43,6 +43,9 @@ pub fn scenario_in_guest(
     if std::env::var_os("UNDERSTUDY_IN_GUEST").is_some() {
         return scenario(name, limit, body);
     }
+    if !super::GUESTS.should_run() {
+        return;
+    }
     let test = std::thread::current()
         .name()
         .expect("a test's thread has its name")

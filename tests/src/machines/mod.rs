@@ -21,3 +21,16 @@ pub use disk::{Cut, Disk};
 pub use elsewhere::scenario_in_guest;
 pub use nbd::serve;
 pub use story::{Kind, Story, deck};
+
+/// The tests that boot a guest in QEMU.
+pub const GUESTS: testbed::SlowSuite = testbed::SlowSuite {
+    name: "emulated guests",
+    files: &[
+        "/usr/bin/qemu-system-x86_64",
+        "/usr/bin/virsh",
+        "/usr/sbin/libvirtd",
+        "/usr/sbin/rpc.nfsd",
+        "target/tools/bin/qemu-ga",
+        "target/tools/guest/ready",
+    ],
+};

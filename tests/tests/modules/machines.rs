@@ -7,6 +7,7 @@ use std::fs;
 use std::path::Path;
 use tests::engine::wait_for;
 use tests::lab::scenario;
+use tests::machines::GUESTS;
 
 /// A boot sector that adds one to the first byte of the disk's second sector through the BIOS, then waits for the power
 /// button (bit 8 of the ACPI event register at 0x600) and switches the machine off (0x2000 into the register at 0x604).
@@ -55,6 +56,9 @@ fn arguments(disk: &Path, more: &str) -> String {
 
 #[test]
 fn a_guest_lives_and_dies() {
+    if !GUESTS.should_run() {
+        return;
+    }
     scenario("module-kvm", LIMIT, |lab| {
         let host = lab.host("a");
         let images = host.dir.join("images");
@@ -109,6 +113,9 @@ fn a_guest_lives_and_dies() {
 /// What QEMU is told, and libvirt, they do as root.
 #[test]
 fn what_others_may_write_does_not_decide_what_runs() {
+    if !GUESTS.should_run() {
+        return;
+    }
     scenario("module-kvm-siege", LIMIT, |lab| {
         let host = lab.host("a");
         let images = directory(&host, "images", "nobody");

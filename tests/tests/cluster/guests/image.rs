@@ -47,7 +47,7 @@ pub fn run<S: AsRef<OsStr>>(program: &str, words: impl IntoIterator<Item = S>) -
 
 /// Kernel and archive, which are no part of the disk: both hosts have them, as they have QEMU.
 pub fn firmware(dir: &Path) -> [PathBuf; 2] {
-    let programs = [("qemu-ga", PathBuf::from("/usr/sbin/qemu-ga"))];
+    let programs = [("qemu-ga", tests::lab::tool("qemu-ga"))];
     let content = Content {
         then: THEN,
         modules: &["modules", "button"],

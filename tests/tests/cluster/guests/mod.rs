@@ -17,6 +17,7 @@ use std::time::Duration;
 use tests::cluster::{MODULE, Setup, Site};
 use tests::hosts::Host;
 use tests::lab::scenario;
+use tests::machines::GUESTS;
 use tests::tree::Ignore;
 
 /// Three boots of a guest, and each module's own limits.
@@ -145,6 +146,9 @@ fn begin(site: &mut Site, dir: &Path, by: By) -> Ear {
 }
 
 fn a_guest_moves_with_its_disk(name: &'static str, by: By) {
+    if !GUESTS.should_run() {
+        return;
+    }
     scenario(name, LIMIT, move |lab| {
         let on_boot = move |host: &Host| boot(host, by);
         let setup = Setup {
