@@ -19,21 +19,16 @@ fn time(sec: i64, nsec: i64) -> SystemTime {
     }
 }
 
-/// A time of the kernel as a stamp. The `fuser` crate (0.18) reads times before 1970 as so many seconds and
-/// so many nanoseconds *before* the epoch, while the kernel counts nanoseconds forwards: taken back here.
-pub fn stamp(time: SystemTime) -> Stamp {
-    match time.duration_since(UNIX_EPOCH) {
-        Ok(after) => Stamp {
-            sec: after.as_secs() as i64,
-            nsec: after.subsec_nanos(),
-        },
-        Err(before) => {
-            let before = before.duration();
-            Stamp {
-                sec: -(before.as_secs() as i64),
-                nsec: before.subsec_nanos(),
-            }
-        }
+/// Converts to the `timespec` form, in which nanoseconds count forwards even before 1970.
+fn stamp(time: SystemTime) -> Stamp {
+    const NANOS_PER_SEC: i128 = 1_000_000_000;
+    let nanos = match time.duration_since(UNIX_EPOCH) {
+        Ok(after) => after.as_nanos() as i128,
+        Err(before) => -(before.duration().as_nanos() as i128),
+    };
+    Stamp {
+        sec: nanos.div_euclid(NANOS_PER_SEC) as i64,
+        nsec: nanos.rem_euclid(NANOS_PER_SEC) as u32,
     }
 }
 
@@ -141,13 +136,9 @@ mod tests {
             (-2, 999_999_999),
             (5, 7),
             (-4_000_000_000, 123),
+            (i64::MIN, 0),
         ] {
-            let given = if sec < 0 {
-                UNIX_EPOCH - Duration::new(-sec as u64, nsec)
-            } else {
-                UNIX_EPOCH + Duration::new(sec as u64, nsec)
-            };
-            assert_eq!(stamp(given), Stamp { sec, nsec });
+            assert_eq!(stamp(time(sec, nsec.into())), Stamp { sec, nsec });
         }
     }
 

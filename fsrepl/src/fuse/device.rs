@@ -11,10 +11,10 @@ use crate::sys::Sys;
 use crossbeam::channel::{Sender, TrySendError, bounded};
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, Errno as FuseErrno, FileHandle, Filesystem, FopenFlags,
-    Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenFlags, RenameFlags,
-    ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
-    ReplyIoctl, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow,
-    WriteFlags,
+    Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner,
+    RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty,
+    ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request,
+    TimeOrNow, WriteFlags,
 };
 use std::cell::RefCell;
 use std::ffi::OsStr;
@@ -56,17 +56,27 @@ fn id(ino: INodeNo) -> ObjectId {
     ObjectId(ino.0)
 }
 
+/// Returns the caller of a request. It has no IDs if idmapped mounts are allowed.
 fn caller(request: &Request) -> Caller {
     Caller {
-        uid: request.uid(),
-        gid: request.gid(),
+        uid: request.uid().unwrap_or(Caller::UNNAMED),
+        gid: request.gid().unwrap_or(Caller::UNNAMED),
+        pid: request.pid(),
+    }
+}
+
+/// Returns the caller of a request that creates an inode, with its IDs mapped through the mount.
+fn creator(request: &Request, owner: Owner) -> Caller {
+    Caller {
+        uid: owner.uid,
+        gid: owner.gid,
         pid: request.pid(),
     }
 }
 
 /// Enters a debug-level span that identifies the request by the kernel's request number.
 fn span(request: &Request, ino: INodeNo) -> tracing::span::EnteredSpan {
-    let (unique, object, pid) = (request.unique().0, id(ino), request.pid());
+    let (unique, object, pid) = (request.request_id().0, id(ino), request.pid());
     tracing::debug_span!("request", unique, %object, pid).entered()
 }
 
@@ -131,6 +141,9 @@ impl Device {
     }
 }
 
+// INTERRUPT, STATX and SYNCFS keep `fuser`'s default reply, ENOSYS, after which the kernel stops
+// sending them. A change cannot be cancelled once it is applied locally, and STATX would add only
+// the birth time, which differs between the nodes.
 impl Filesystem for Device {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
         if self.bridge.idmap
@@ -199,6 +212,7 @@ impl Filesystem for Device {
         _chgtime: Option<SystemTime>,
         _bkuptime: Option<SystemTime>,
         _flags: Option<BsdFileFlags>,
+        _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let times =
@@ -238,6 +252,7 @@ impl Filesystem for Device {
         mode: u32,
         umask: u32,
         rdev: u32,
+        owner: Owner,
         reply: ReplyEntry,
     ) {
         let new = New {
@@ -249,7 +264,7 @@ impl Filesystem for Device {
             target: None,
         };
         self.change(request, parent, |bridge| {
-            bridge.create(caller(request), new, end_entry(reply))
+            bridge.create(creator(request, owner), new, end_entry(reply))
         });
     }
 
@@ -260,6 +275,7 @@ impl Filesystem for Device {
         name: &OsStr,
         mode: u32,
         umask: u32,
+        owner: Owner,
         reply: ReplyEntry,
     ) {
         let mode = mode & 0o7777 | libc::S_IFDIR;
@@ -272,7 +288,7 @@ impl Filesystem for Device {
             target: None,
         };
         self.change(request, parent, |bridge| {
-            bridge.create(caller(request), new, end_entry(reply))
+            bridge.create(creator(request, owner), new, end_entry(reply))
         });
     }
 
@@ -294,6 +310,7 @@ impl Filesystem for Device {
         parent: INodeNo,
         name: &OsStr,
         target: &Path,
+        owner: Owner,
         reply: ReplyEntry,
     ) {
         let mode = libc::S_IFLNK | 0o777;
@@ -306,7 +323,7 @@ impl Filesystem for Device {
             target: Some(target.as_os_str()),
         };
         self.change(request, parent, |bridge| {
-            bridge.create(caller(request), new, end_entry(reply))
+            bridge.create(creator(request, owner), new, end_entry(reply))
         });
     }
 
@@ -318,6 +335,7 @@ impl Filesystem for Device {
         newparent: INodeNo,
         newname: &OsStr,
         flags: RenameFlags,
+        _whiteout_owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         self.change(request, parent, |bridge| {
@@ -345,7 +363,14 @@ impl Filesystem for Device {
 
     /// "Not implemented" tells the kernel never to ask again: opens and closes cost nothing, and everything
     /// here goes by object, not by open file.
-    fn open(&self, _request: &Request, _ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+    fn open(
+        &self,
+        _request: &Request,
+        _ino: INodeNo,
+        _flags: OpenFlags,
+        _kill_suid_gid: bool,
+        reply: ReplyOpen,
+    ) {
         reply.error(FuseErrno::ENOSYS);
     }
 
@@ -361,6 +386,8 @@ impl Filesystem for Device {
         mode: u32,
         umask: u32,
         _flags: i32,
+        _kill_suid_gid: bool,
+        owner: Owner,
         reply: ReplyCreate,
     ) {
         let mode = mode & 0o7777 | libc::S_IFREG;
@@ -373,7 +400,7 @@ impl Filesystem for Device {
             target: None,
         };
         self.change(request, parent, |bridge| {
-            bridge.create(caller(request), new, move |found| match found {
+            bridge.create(creator(request, owner), new, move |found| match found {
                 Ok((id, stat)) => {
                     reply.created(
                         &KERNEL_TTL,

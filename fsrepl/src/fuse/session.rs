@@ -5,7 +5,7 @@ use super::device::Device;
 use crate::apply::Volume;
 use crate::limits::FUSE_THREADS_EXTRA;
 use crate::sys::{self, Sys};
-use fuser::{Config, Session, SessionACL};
+use fuser::{Config, MountOption, Session, SessionACL};
 use rustix::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatVfsMountFlags, StatxFlags, openat, statx};
 use rustix::io::Errno;
@@ -57,6 +57,8 @@ fn serve(bridge: Arc<Bridge>, connection: OwnedFd, dir: &Path) -> io::Result<Mou
     let mut config = Config::default();
     config.n_threads = Some(threads());
     config.clone_fd = true;
+    // `attach` has applied this option. `fuser` refuses idmapped mounts unless it knows about it.
+    config.mount_options = vec![MountOption::DefaultPermissions];
     let requests = Device::new(bridge.clone(), threads())?;
     let session = Session::from_fd(requests, connection, SessionACL::All, config)?;
     // Set once only, and before anything is served.
