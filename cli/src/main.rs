@@ -4,13 +4,11 @@ mod args;
 mod commands;
 mod demo;
 mod engine;
-mod import;
 mod node;
 mod output;
 mod render;
 mod replica;
 mod stream;
-mod unit;
 
 use clap::Parser;
 use cluster::api::status as model;

@@ -3,6 +3,7 @@
 use crate::stream::Stream;
 use clap::CommandFactory;
 use clap::error::ErrorKind;
+pub use cli::one_line;
 use fsrepl::node::options::Outcome;
 use fsrepl::report::{Data, EngineEvent, Failure, FailureKind, Reporter, State, StateLine};
 use serde::Serialize;
@@ -39,13 +40,6 @@ static STATES: Stream = Stream::new(false);
 /// The one line of a command that did not succeed.
 pub fn complain(failure: &Failure) {
     crate::stream::line(&format!("understudy: {}", one_line(&failure.to_string())));
-}
-
-/// Names and paths may hold any byte; a message stays one line.
-pub fn one_line(text: &str) -> String {
-    text.chars()
-        .map(|c| if c.is_control() { ' ' } else { c })
-        .collect()
 }
 
 /// Prints what an engine reports, as text or as JSON.

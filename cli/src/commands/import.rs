@@ -2,8 +2,8 @@
 
 use super::module::{problems, tell_files, usage};
 use crate::args::{Global, ImportArgs, ImportFrom, ImportOptions, SafekitArgs};
-use crate::import::{self, Import, Note, Site, Source, keepalived, safekit};
 use crate::output;
+use cli::import::{self, Import, Note, Site, Source, keepalived, safekit};
 use cluster::config::create::write;
 use cluster::config::{self, ModuleKind, check, limits, load};
 use cluster::templates::Rendered;

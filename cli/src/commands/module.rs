@@ -118,7 +118,7 @@ fn create(args: &CreateArgs, global: &Global) -> Outcome {
         .as_deref()
         .map(|unit| super::unit::propose(unit, &mut values))
         .transpose()?;
-    let template = find(args.from.as_deref().unwrap_or(crate::unit::TEMPLATE))?;
+    let template = find(args.from.as_deref().unwrap_or(cli::unit::TEMPLATE))?;
     let cure = format!("see `understudy module templates {}`", template.name);
     let found = find_out(template, &mut values, &global.config)?;
     let mut files = templates::render(template, &values)

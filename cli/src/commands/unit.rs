@@ -1,7 +1,7 @@
 //! Looks at a unit of systemd and at its processes, and changes neither. What they are called, open and write may be anybody's choice: it
 //! is read within bounds, no link of theirs is followed, and nothing of it is run.
 
-use crate::unit::{
+use cli::unit::{
     self, Facts, Home, Local, PROPERTIES, Port, Proposal, Reach, Sign, Unit, home, is_plain,
 };
 use cluster::module::process;

@@ -176,7 +176,7 @@ fn readme(notes: &[Note]) -> String {
     let mut text =
         "# What `understudy import` said of this module\nRemove what is done.\n".to_owned();
     for note in notes {
-        text += &format!("- {}\n", crate::output::one_line(&note.to_string()));
+        text += &format!("- {}\n", crate::one_line(&note.to_string()));
     }
     text
 }

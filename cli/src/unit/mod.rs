@@ -1,5 +1,5 @@
 //! `understudy module create --from-unit`: from what was seen of a service to a module that keeps it alive, with the reason for each
-//! part in words. Pure; [`crate::commands`] looks at the machine.
+//! part in words. Performs no I/O; `commands/unit.rs` inspects the machine.
 //!
 //! What must hold: rather too much is replicated than too little. What is missing after a failover is lost; what came along is only
 //! a little work.
@@ -8,7 +8,7 @@ mod facts;
 #[cfg(test)]
 mod tests;
 
-use crate::output::one_line;
+use crate::one_line;
 use cluster::config::limits::DIRECTORIES;
 use cluster::templates::Values;
 pub use facts::{Facts, Local, PROPERTIES, Port, Reach, Sign, Unit, is_plain};
