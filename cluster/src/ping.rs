@@ -93,7 +93,8 @@ fn checksum(bytes: &[u8]) -> u16 {
 }
 
 /// Whether this is the echo of `token`. A raw IPv4 socket delivers the IP header too.
-fn answers(address: IpAddr, bytes: &[u8], token: &[u8; 16]) -> bool {
+#[doc(hidden)] // Public only for the fuzz targets.
+pub fn answers(address: IpAddr, bytes: &[u8], token: &[u8; 16]) -> bool {
     let echo = match (address, bytes.first()) {
         (IpAddr::V4(_), Some(first)) if first >> 4 == 4 => bytes
             .get(usize::from(first & 0x0f) * 4..)

@@ -21,7 +21,7 @@ thread_local! {
 /// From now on a panic in whatever thread ends this process, with one line on stderr and the exit code of a failure.
 pub fn end_the_process() {
     std::panic::set_hook(Box::new(|panic| {
-        let contained = CONTAINED.get();
+        let contained = is_contained();
         say(words(panic, std::thread::current().name(), contained));
         if !contained {
             // No core: it would hold the keys, and the mount and the session until it is written.
@@ -41,6 +41,11 @@ pub fn contain<T>(work: impl FnOnce() -> T) -> Option<T> {
 /// Panics of this thread are somebody else's to catch (an executor's, which ends the one task).
 pub fn contain_thread() {
     CONTAINED.set(true);
+}
+
+/// Returns whether a panic on this thread would be contained instead of terminating the process.
+pub fn is_contained() -> bool {
+    CONTAINED.get()
 }
 
 fn words(panic: &PanicHookInfo<'_>, thread: Option<&str>, contained: bool) -> Vec<u8> {

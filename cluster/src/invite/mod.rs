@@ -5,7 +5,8 @@
 //! - [`host`]: who invites, and what the cluster's configuration makes of a guest;
 //! - [`guest`]: who joins.
 
-mod exchange;
+#[doc(hidden)] // Public only for the fuzz targets.
+pub mod exchange;
 pub mod guest;
 pub mod host;
 #[cfg(test)]
@@ -92,7 +93,8 @@ pub enum InvitedAs {
 
 /// The host's hello.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Inviting {
+#[doc(hidden)] // Public only for the fuzz targets.
+pub struct Inviting {
     cluster: String,
     node: String,
     role: InvitedAs,
@@ -102,7 +104,8 @@ struct Inviting {
 
 /// Who comes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct JoinRequest {
+#[doc(hidden)] // Public only for the fuzz targets.
+pub struct JoinRequest {
     /// The name that the operator wants for it.
     name: Option<String>,
     /// What the machine calls itself.
@@ -113,14 +116,16 @@ struct JoinRequest {
 
 /// To an [`JoinRequest`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
-enum JoinAnswer {
+#[doc(hidden)] // Public only for the fuzz targets.
+pub enum JoinAnswer {
     Welcome(Welcome),
     Refused { why: String, cure: String },
 }
 
 /// What a guest is given.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Welcome {
+#[doc(hidden)] // Public only for the fuzz targets.
+pub struct Welcome {
     /// What it is called from now on.
     name: String,
     files: Vec<FileImage>,

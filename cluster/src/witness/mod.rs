@@ -10,6 +10,8 @@ mod tests;
 
 pub use etcd::EtcdSettings;
 pub use server::WitnessServer;
+#[doc(hidden)] // Public only for the fuzz targets.
+pub use server::WitnessedCluster;
 
 use crate::net::{CallError, Keys, Line, LinePurpose};
 use crate::quorum::witness::{Reply, WitnessRequest};

@@ -8,6 +8,8 @@ mod reset;
 mod wanted;
 mod worker;
 
+#[doc(hidden)] // Public only for the fuzz targets.
+pub use wanted::read_record;
 pub use wanted::{Held, OnLoss, Reason, Wanted};
 
 use crate::AddressError;

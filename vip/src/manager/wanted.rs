@@ -194,7 +194,7 @@ const LONGEST: u64 = 1 << 20;
 
 /// One address of one module.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Recorded {
+pub struct Recorded {
     pub(super) module: String,
     pub(super) ip: IpAddr,
     pub(super) prefix: u8,
@@ -220,7 +220,7 @@ impl Recorded {
 }
 
 /// What was recorded since this node's kernel started.
-pub(super) fn read_record(path: &Path) -> Result<Vec<Recorded>, VipError> {
+pub fn read_record(path: &Path) -> Result<Vec<Recorded>, VipError> {
     let failed = |why: &dyn std::fmt::Display| VipError::Record {
         path: path.to_owned(),
         why: why.to_string(),

@@ -12,7 +12,9 @@ use crate::config::Cluster;
 use crate::heartbeat::{Beat, LinkState, Peer, PeerChange, Presence, Profile, Stall};
 use crate::{Moment, NodeId, durable};
 use crossbeam::channel::{Sender, TrySendError};
-use farm::{Packet, Servers, Speaker, Window};
+#[doc(hidden)] // Public only for the fuzz targets.
+pub use farm::{Packet, Window};
+use farm::{Servers, Speaker};
 use fsrepl::places::Quiet;
 use fsrepl::wire::KeyRing;
 use fsrepl::wire::datagram::{DatagramError, DatagramOpener, DatagramSealer};

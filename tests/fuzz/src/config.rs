@@ -1,0 +1,258 @@
+//! Configuration files, configuration pushed by a peer, and the importers.
+
+use crate::Target;
+use crate::input::{join, records};
+use crate::sandbox::Scratch;
+use cli::import::{self, Import, Site, Source, keepalived, safekit};
+use cli::unit::{self, Facts, Sign, Unit};
+use cluster::config::push::{self, FileImage};
+use cluster::config::{self, Problem};
+use cluster::templates::{self, Rendered};
+use std::fs;
+use std::path::{Component, Path};
+
+pub const TARGETS: &[Target] = &[
+    Target::new("cluster-toml", cluster_toml, cluster_seeds),
+    Target::new("module-toml", module_toml, module_seeds),
+    Target::new("config-push", config_push, push_seeds),
+    Target::new("import-keepalived", import_keepalived, keepalived_seeds),
+    Target::new("import-safekit", import_safekit, safekit_seeds),
+    Target::new("import-unit", import_unit, unit_seeds),
+];
+
+const CLUSTER: &str = r#"schema = 1
+name = "demo"
+key_file = "cluster.key"
+[[node]]
+name = "node1"
+addresses = ["10.0.0.1", { bind = "fd00::1", advertise = "fd01::1", roles = ["heartbeat"] }]
+[[node]]
+name = "node2"
+addresses = ["10.0.0.2", { bind = "fd00::2", roles = ["heartbeat"] }]
+"#;
+
+const SERVICE: &str = r#"schema = 1
+kind = "service"
+nodes = ["node1"]
+[application]
+run = ["/bin/true"]
+"#;
+
+/// Checks that a rejected file comes with at least one problem, and that its line exists.
+fn is_valid<T>(result: Result<T, Vec<Problem>>, input: &[u8]) -> bool {
+    let Err(problems) = result else {
+        return true;
+    };
+    assert!(!problems.is_empty(), "rejected without a reason");
+    let lines = input.split(|byte| *byte == b'\n').count();
+    for problem in problems {
+        assert!(problem.line <= lines, "{problem}");
+    }
+    false
+}
+
+fn cluster_toml(input: &[u8]) -> bool {
+    let scratch = Scratch::new();
+    scratch.write("cluster.toml", input);
+    is_valid(config::load_cluster(scratch.path()), input)
+}
+
+fn cluster_seeds() -> Vec<Vec<u8>> {
+    [
+        "[quorum]\nkind = \"witness\"\naddress = \"10.0.0.9:7409\"\nkey_file = \"witness.key\"\n",
+        "[quorum]\nkind = \"tiebreaker\"\naddress = \"10.0.0.9\"\n",
+        "[quorum]\nkind = \"etcd\"\nendpoints = [\"10.0.0.9:2379\"]\n",
+        "[times]\npulse = \"100ms\"\ndegrade = \"1s\"\npromote = \"2s\"\nhold = \"60s\"\n",
+        "[ports]\nheartbeat = 7401\nconsole = 0\n[fence]\ncommand = [\"off\"]\ntimeout = \"1m30s\"\n",
+        "[notify]\nwebhook = \"https://example.org/a\"\nwebhook_body = '{\"text\": \"{text}\"}'\n",
+        "[http]\ntls_port = 7481\ncertificate = \"a\"\nkey = \"b\"\ntoken_file = \"c\"\n",
+    ]
+    .map(|tables| format!("{CLUSTER}{tables}").into_bytes())
+    .into()
+}
+
+/// The first record is `module.toml`. The second lists the executable files beside it.
+fn module_toml(input: &[u8]) -> bool {
+    let (scratch, records) = (Scratch::new(), records(input));
+    scratch.write("cluster.toml", CLUSTER);
+    let scripts = String::from_utf8_lossy(records.get(1).unwrap_or(&&[][..]));
+    for name in scripts.lines().filter(|name| config::is_name(name)) {
+        scratch.write(format!("modules/app/{name}"), "#!/bin/sh\n");
+    }
+    scratch.write("modules/app/module.toml", records[0]);
+    let (_, mut modules) = config::load_all(scratch.path()).expect("cluster.toml is valid");
+    is_valid(modules.remove(0).1, records[0])
+}
+
+/// Renders every template with the examples of its keys.
+fn module_seeds() -> Vec<Vec<u8>> {
+    let mut seeds = vec![SERVICE.into()];
+    for template in templates::templates() {
+        let required = template.keys.iter().filter(|key| key.required);
+        let values = required.map(|key| (key.name.clone(), key.example.clone()));
+        let files = templates::render(template, &values.collect()).expect("render a template");
+        let names: Vec<_> = files.iter().map(|file| file.path.as_str()).collect();
+        // Comments would dilute the mutations.
+        let module = String::from_utf8_lossy(&files[0].bytes);
+        let lines: Vec<_> = module.lines().filter(|l| !l.starts_with('#')).collect();
+        seeds.push(join(
+            [lines, names].map(|lines| lines.join("\n").into_bytes()),
+        ));
+    }
+    seeds
+}
+
+/// Each record is a path, a newline and the content. A rejected push must change nothing, and no
+/// push may write outside the configuration directory and its backup.
+fn config_push(input: &[u8]) -> bool {
+    let image = |record: &[u8]| {
+        let text = String::from_utf8_lossy(record);
+        let (path, content) = text.split_once('\n')?;
+        Some(FileImage {
+            path: path.into(),
+            mode: 0o755,
+            bytes: content.into(),
+        })
+    };
+    let images: Vec<_> = records(input).into_iter().filter_map(image).collect();
+    let scratch = Scratch::new();
+    scratch.write("etc/cluster.toml", CLUSTER);
+    let dir = scratch.path().join("etc");
+    let before = push::pack(&dir).expect("pack the configuration");
+    let is_accepted = push::unpack(&dir, &images).is_ok();
+    for entry in fs::read_dir(scratch.path()).expect("list the scratch directory") {
+        let name = entry.expect("read an entry").file_name();
+        assert!(name == "etc" || name == "etc.previous", "created {name:?}");
+    }
+    let after = push::pack(&dir).expect("pack the configuration");
+    assert!(is_accepted || after == before);
+    config::load_all(&dir).expect("the configuration is still valid");
+    is_accepted
+}
+
+fn push_seeds() -> Vec<Vec<u8>> {
+    let files = [
+        format!("cluster.toml\n{CLUSTER}"),
+        format!("modules/app/module.toml\n{SERVICE}"),
+        "modules/app/bin/start\n#!/bin/sh\n".into(),
+    ];
+    vec![join(files.map(String::into_bytes))]
+}
+
+fn site() -> Site {
+    Site {
+        nodes: vec!["node1".into(), "node2".into()],
+        here: Some("node1".into()),
+        prefix: |_| Some(24),
+        is_there: |_| true,
+        directories: Vec::new(),
+    }
+}
+
+/// Checks that `module.toml` is well-formed and that all files stay in the module's directory.
+fn check_module(files: &[Rendered]) {
+    let text = str::from_utf8(&files[0].bytes).expect("module.toml is UTF-8");
+    if let Err(err) = text.parse::<toml::Table>() {
+        panic!("the generated module.toml is malformed: {err}\n{text}");
+    }
+    for file in files {
+        let mut parts = Path::new(&file.path).components();
+        let is_inside = parts.all(|part| matches!(part, Component::Normal(_)));
+        assert!(is_inside, "{:?} is outside the module", file.path);
+    }
+}
+
+fn is_imported<E>(result: Result<Import, E>) -> bool {
+    result.inspect(|import| check_module(&import.files)).is_ok()
+}
+
+/// The first record is the file. The second, if present, names the instance to import.
+fn import_keepalived(input: &[u8]) -> bool {
+    let records = records(input);
+    let source = Source {
+        text: import::text(records[0].to_vec()),
+        lines: Vec::new(),
+    };
+    let instance = records.get(1).map(|name| String::from_utf8_lossy(name));
+    is_imported(keepalived::module(
+        "keepalived.conf",
+        source,
+        instance.as_deref(),
+        &site(),
+    ))
+}
+
+macro_rules! example {
+    ($path:literal) => {
+        include_bytes!(concat!("../../../cli/src/import/examples/", $path)).to_vec()
+    };
+}
+
+fn keepalived_seeds() -> Vec<Vec<u8>> {
+    vec![join([example!("keepalived.conf"), b"outside".into()])]
+}
+
+/// The first record is `userconfig.xml` or `cluster.xml`. The others are the module's scripts.
+fn import_safekit(input: &[u8]) -> bool {
+    let records = records(input);
+    let text = import::text(records[0].to_vec());
+    let names = ["start_prim", "stop_prim", "start_both", "stop_both"];
+    let script = |(name, bytes): (&str, &&[u8])| Rendered {
+        path: name.into(),
+        bytes: bytes.to_vec(),
+        executable: true,
+    };
+    let scripts = names.into_iter().zip(&records[1..]).map(script).collect();
+    is_imported(safekit::module(
+        "userconfig.xml",
+        &text,
+        Some(scripts),
+        Vec::new(),
+        &site(),
+    )) | safekit::cluster("cluster.xml", &text).is_ok()
+}
+
+fn safekit_seeds() -> Vec<Vec<u8>> {
+    let scripts = [
+        example!("crm/bin/start_prim"),
+        example!("crm/bin/stop_prim"),
+    ];
+    vec![
+        join([&[example!("crm/conf/userconfig.xml")][..], &scripts].concat()),
+        example!("shop/conf/userconfig.xml"),
+        example!("crm/cluster.xml"),
+    ]
+}
+
+/// The input is the output of `systemctl show`.
+fn import_unit(input: &[u8]) -> bool {
+    let mut facts = Facts {
+        unit: Unit::parse(&String::from_utf8_lossy(input)),
+        ..Facts::default()
+    };
+    let declared = [facts.unit.state(), facts.unit.paths("ReadWritePaths")].concat();
+    for path in declared.iter().map(|path| facts.unit.outside(path)) {
+        if unit::is_plain(&path) {
+            facts.signs.insert((path, Sign::Declared));
+        }
+    }
+    let Ok(proposal) = unit::propose(&facts, None) else {
+        return false;
+    };
+    let template = templates::find(unit::TEMPLATE).expect("the template exists");
+    let Ok(mut files) = templates::render(template, &proposal.values) else {
+        return false;
+    };
+    files[0].bytes = proposal.complete(&files[0].bytes);
+    check_module(&files);
+    true
+}
+
+fn unit_seeds() -> Vec<Vec<u8>> {
+    let properties = "Id=shop.service\nLoadState=loaded\nActiveState=active\nUser=shop\n\
+        StateDirectory=shop\nReadWritePaths=-/srv/shop /data/x\nBindPaths=/mnt/x:/data/x:rbind\n\
+        TimeoutStartUSec=1min 30s\nTimeoutStopUSec=infinity\nTriggeredBy=shop.socket\n\
+        Requires=db.service\nEnvironmentFiles=/etc/default/shop (ignore_errors=no)\n\
+        ExecStart={ path=/usr/bin/java ; argv[]=/usr/bin/java -jar /opt/shop.jar ; }\n";
+    vec![properties.into()]
+}

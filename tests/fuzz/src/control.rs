@@ -1,0 +1,326 @@
+//! The control plane's connections: other nodes, the witness, etcd, invitations and the console.
+
+use crate::Target;
+use crate::input::{
+    ID, PlainFrame, from_json, is_json, join, json_seeds, key_ring, msgpack, records, round_trip,
+};
+use crate::sandbox::Scratch;
+use crate::sockets::{self, TIMEOUT, deadline, intercept, interception, send_last};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use cluster::api::{self, console, setup};
+use cluster::invite::{self, Code, exchange};
+use cluster::login::{self, Role, Users, Who};
+use cluster::net::message::Preface;
+use cluster::net::secure::{MessageKind, Secure};
+use cluster::net::{Identity, Keys, Message};
+use cluster::quorum::witness::{Witness, WitnessRequest};
+use cluster::witness::{self, EtcdSettings, Question, WitnessClient};
+use cluster::{NodeId, config, daemon};
+use fsrepl::node::api as engine;
+use fsrepl::wire::{self, Auth, Channel, Header};
+use serde_json::{Value, json};
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::UNIX_EPOCH;
+
+pub const TARGETS: &[Target] = &[
+    Target::new("preface", preface, preface_seeds),
+    Target::new("control-channel", channel, channel_seeds),
+    Target::new("control-messages", messages, message_seeds),
+    Target::new("api-json", api_json, api_seeds),
+    Target::new("console-session", session, session_seeds),
+    Target::new("witness-messages", witness_messages, witness_seeds),
+    Target::new("etcd-responses", etcd, etcd_seeds),
+    Target::new("invite-exchange", invite_exchange, exchange_seeds),
+    Target::new("invite-messages", invite_messages, invite_seeds),
+];
+
+fn preface(input: &[u8]) -> bool {
+    let (local, peer) = sockets::pair();
+    send_last(&peer, input);
+    let Ok(preface) = Preface::read(&local, TIMEOUT) else {
+        return false;
+    };
+    // The handshake follows, so the parser must consume exactly the preface.
+    let mut bytes = preface.encode().expect("a valid preface can be encoded");
+    (&local).read_to_end(&mut bytes).expect("read the rest");
+    assert_eq!(bytes, input);
+    true
+}
+
+fn preface_seeds() -> Vec<Vec<u8>> {
+    let module = "pg".into();
+    [Preface::Control, Preface::Replication { module }]
+        .map(|preface| preface.encode().expect("encode a preface"))
+        .into()
+}
+
+/// Reassembles messages from the frames of a peer that has the key.
+fn channel(input: &[u8]) -> bool {
+    let auth = Auth::Keys(key_ring());
+    let (local, peer) = sockets::pair();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let mut established = wire::connect(&peer, &auth, Channel::Control, &[], deadline())
+                .expect("connect with the right key");
+            let mut wire = Vec::new();
+            PlainFrame::all(input).for_each(|frame| frame.seal(&mut established.sealer, &mut wire));
+            send_last(&peer, &wire);
+        });
+        let respond = |_: &[u8]| Ok(Vec::new());
+        let (mut secure, _) = Secure::accept(local, &auth, Channel::Control, deadline(), respond)
+            .expect("accept with the right key");
+        let mut received = Vec::new();
+        while let Ok(message) = secure.recv(deadline()) {
+            received.extend(message.bytes);
+        }
+        let sent: Vec<_> = PlainFrame::all(input).map(|frame| frame.body).collect();
+        assert!(sent.concat().starts_with(&received), "a message changed");
+        !received.is_empty()
+    })
+}
+
+fn channel_seeds() -> Vec<Vec<u8>> {
+    let part = |more| {
+        let header = Header::new(MessageKind::Request as u8).flags(more);
+        PlainFrame::record(header, b"part", &[])
+    };
+    vec![join([part(1), part(0), part(0)])]
+}
+
+fn messages(input: &[u8]) -> bool {
+    let response = Message::answer(input, |_| Message::Done);
+    Message::decode(&response).expect("every request gets a valid response");
+    round_trip(input, |bytes| Message::decode(bytes).ok(), Message::encode).is_some()
+        | msgpack::<Identity>(input).is_some()
+}
+
+fn message_seeds() -> Vec<Vec<u8>> {
+    let identity = Identity::node("demo", NodeId(0), "node1");
+    let messages = [
+        json!({"Facts": {
+            "version": 1, "program": "0.1.0", "config_digest": "00",
+            "modules": {"pg": "{}"}, "digests": {"pg": "00"},
+        }}),
+        json!({"Operator": {"verb": "status", "args": "{}"}}),
+        json!({"Failure": {"exit": 3, "what": "a", "why": "b", "cure": "c"}}),
+        json!({"Result": "{}"}),
+        json!("Done"),
+        json!({"Answer": {"next": ID, "answer": {"Yes": {"abandoned": [ID]}}}}),
+        json!({"Word": {"module": "pg", "generation": ID, "session": 1, "word": {"Give": 1}}}),
+    ];
+    let mut seeds = Vec::from(messages.map(|message| from_json::<Message>(message).encode()));
+    seeds.push(rmp_serde::to_vec_named(&identity).expect("encode an identity"));
+    seeds
+}
+
+/// Requests and responses of the control sockets and the console, and the status of a peer.
+fn api_json(input: &[u8]) -> bool {
+    if let Ok(request) = serde_json::from_slice::<Value>(input) {
+        let _ = fsrepl::node::control::parse::<api::Request>(request.clone());
+        let _ = fsrepl::node::control::parse::<engine::Request>(request);
+    }
+    is_json::<api::Request>(input)
+        | is_json::<api::status::ClusterStatus>(input)
+        | is_json::<daemon::Shown>(input)
+        | is_json::<engine::Request>(input)
+        | is_json::<engine::View>(input)
+        | is_json::<engine::Status>(input)
+        | serde_json::from_slice::<console::Credentials>(input).is_ok()
+        | serde_json::from_slice::<console::NewUser>(input).is_ok()
+        | serde_json::from_slice::<console::ToModule>(input).is_ok()
+        | serde_json::from_slice::<setup::NewCluster>(input).is_ok()
+        | is_json::<setup::NewModule>(input)
+        | serde_json::from_slice::<setup::Join>(input).is_ok()
+        | is_json::<Users>(input)
+}
+
+fn api_seeds() -> Vec<Vec<u8>> {
+    json_seeds([
+        json!({"verb": "promote", "args": {"module": "pg", "node": "node1", "accept": "first"}}),
+        json!({"verb": "engine", "args": {"module": "pg", "verb": "sync", "args": {}}}),
+        json!({"verb": "config-unpack", "args": {"files": [{"path": "a", "mode": 420, "bytes": [1]}]}}),
+        json!({"verb": "degrade", "args": {"from": ID}}),
+        json!({"facts": null, "snapshot": daemon::Snapshot::default()}),
+        json!(api::status::ClusterStatus::default()),
+        json!(engine::Status::default()),
+        json!({"link": null, "name": "admin", "password": "password"}),
+        json!({"number": 1, "user": [{"name": "a", "role": Role::Admin, "password": "hash"}]}),
+    ])
+}
+
+/// The session cookie of the console. A modified cookie must not change the user or the role.
+fn session(input: &[u8]) -> bool {
+    let (keys, cookie) = (Keys::new(key_ring()), String::from_utf8_lossy(input));
+    login::who(&keys, &Users::default(), &cookie, UNIX_EPOCH)
+        .inspect(|who| assert!(who.name == "root" && who.role == Role::Viewer))
+        .is_some()
+}
+
+fn session_seeds() -> Vec<Vec<u8>> {
+    let who = Who {
+        name: "root".into(),
+        role: Role::Viewer,
+    };
+    let keys = Keys::new(key_ring());
+    vec![login::session(&keys, &Users::default(), &who, UNIX_EPOCH).into_bytes()]
+}
+
+/// Lets one witness handle a series of requests. Its state may change only when it reports that it
+/// did, because only then is the state written to disk.
+fn witness_messages(input: &[u8]) -> bool {
+    let mut witness = Witness::blank(ID);
+    let mut is_accepted = true;
+    for record in records(input) {
+        let reply = round_trip(record, witness::decode_reply, witness::encode_reply);
+        let Some(question) = round_trip(record, Question::decode, Question::encode) else {
+            is_accepted &= reply.is_some();
+            continue;
+        };
+        let before = json!(witness);
+        let (reply, is_changed) = witness.handle(question.module, &question.request);
+        assert!(is_changed || json!(witness) == before);
+        assert!(witness::decode_reply(&witness::encode_reply(&reply)).is_some());
+    }
+    is_accepted
+}
+
+fn witness_seeds() -> Vec<Vec<u8>> {
+    let next = uuid::Uuid::from_bytes([8; 16]);
+    let questions = [
+        json!({"Register": {
+            "incarnation": ID, "version": 0, "generation": ID, "primary": 0, "in_sync": [0, 1],
+        }}),
+        json!({"Claim": {"by": 1, "lineage": [ID], "next": next}}),
+        json!({"Force": {"version": 2, "by": 0, "next": ID}}),
+        json!({"QueryMany": {"sets": [ID, next]}}),
+        json!("Query"),
+    ]
+    .map(|request| from_json::<Question>(json!([ID, request])));
+    let mut witness = Witness::blank(ID);
+    let mut reply = |question: &Question| {
+        witness::encode_reply(&witness.handle(question.module, &question.request).0)
+    };
+    vec![
+        join(questions.iter().map(Question::encode)),
+        join(questions.iter().map(&mut reply)),
+    ]
+}
+
+/// Each record is the body of one response from etcd. Text between backticks is sent in base64, as
+/// etcd sends values, so that mutations reach the JSON inside.
+fn etcd(input: &[u8]) -> bool {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("listen on loopback");
+    let address = listener.local_addr().expect("get the listening address");
+    let etcd = config::Etcd {
+        endpoints: vec![address],
+        ca: None,
+        identity: None,
+        login: None,
+    };
+    let state = Scratch::new();
+    let client = WitnessClient::etcd(EtcdSettings::new(etcd, "demo", state.path()));
+    let claim = WitnessRequest::Claim {
+        by: NodeId(1),
+        lineage: vec![ID],
+        next: uuid::Uuid::from_bytes([8; 16]),
+    };
+    let is_done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let mut responses = records(input).into_iter();
+            for stream in listener.incoming().take_while(|_| !is_done.load(SeqCst)) {
+                let body = responses.next().unwrap_or_default();
+                let _ = stream.and_then(|stream| respond_as_etcd(&stream, body));
+            }
+        });
+        // The server must be stopped even if the client panics.
+        let result = scope.spawn(|| client.ask(ID, &claim, TIMEOUT)).join();
+        is_done.store(true, SeqCst);
+        let _ = TcpStream::connect(address);
+        result.expect("the client does not panic").is_ok()
+    })
+}
+
+fn respond_as_etcd(mut stream: &TcpStream, record: &[u8]) -> io::Result<()> {
+    let (mut request, mut length) = (BufReader::new(stream), 0);
+    for line in (&mut request).lines() {
+        let line = line?.to_ascii_lowercase();
+        if let Some(value) = line.strip_prefix("content-length: ") {
+            length = value.parse().map_err(io::Error::other)?;
+        } else if line.is_empty() {
+            break;
+        }
+    }
+    io::copy(&mut request.take(length), &mut io::sink())?;
+    let mut body = Vec::new();
+    for (index, part) in record.split(|byte| *byte == b'`').enumerate() {
+        match index % 2 {
+            0 => body.extend(part),
+            _ => body.extend(BASE64_STANDARD.encode(part).bytes()),
+        }
+    }
+    let head = format!(
+        "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
+        body.len()
+    );
+    stream.write_all(&[head.as_bytes(), &body].concat())
+}
+
+fn etcd_seeds() -> Vec<Vec<u8>> {
+    let range = |value: Value| {
+        format!(r#"{{"response_range":{{"kvs":[{{"mod_revision":"1","value":"`{value}`"}}]}}}}"#)
+    };
+    let memory = range(json!({"schema": 1, "etcd": "1", "incarnation": ID, "count": 1}));
+    let entry = range(json!({"incarnation": ID, "record": [ID, 0, [0, 1], 1]}));
+    let header = r#""header":{"cluster_id":"1"}"#;
+    let read = format!(r#"{{{header},"responses":[{memory},{entry}]}}"#);
+    let written = format!(r#"{{{header},"succeeded":true}}"#);
+    vec![join([read.into_bytes(), written.into_bytes()])]
+}
+
+/// The password-authenticated key exchange of an invitation.
+fn invite_exchange(input: &[u8]) -> bool {
+    static CODE: LazyLock<Code> = LazyLock::new(|| "1234-5678".parse().expect("a valid code"));
+    static LOCK: LazyLock<exchange::Lock> =
+        LazyLock::new(|| exchange::Lock::of(&CODE).expect("register the code"));
+    let Some((hello, is_admitted)) = intercept(
+        input,
+        |stream| exchange::guest(stream, &CODE, deadline()).map(|(_, hello)| hello),
+        |stream| exchange::host(stream, &LOCK, || true, b"hello", deadline()).is_ok(),
+    ) else {
+        return false;
+    };
+    hello.is_ok_and(|hello| {
+        assert_eq!(hello, b"hello", "a forged hello was accepted");
+        is_admitted
+    })
+}
+
+fn exchange_seeds() -> Vec<Vec<u8>> {
+    (0..2)
+        .map(|direction| interception(direction, 1024, &[]))
+        .collect()
+}
+
+fn invite_messages(input: &[u8]) -> bool {
+    msgpack::<invite::Inviting>(input).is_some()
+        | msgpack::<invite::JoinRequest>(input).is_some()
+        | msgpack::<invite::JoinAnswer>(input).is_some()
+}
+
+fn invite_seeds() -> Vec<Vec<u8>> {
+    let file = json!(["cluster.toml", 0o644, "schema = 1"]);
+    let inviting: invite::Inviting = from_json(json!(["demo", "node1", "node", ["10.0.0.1"]]));
+    let request: invite::JoinRequest = from_json(json!(["node2", "host", ["fd00::2"]]));
+    let answer: invite::JoinAnswer = from_json(json!({"Welcome": ["node2", [file], []]}));
+    [
+        rmp_serde::to_vec_named(&inviting),
+        rmp_serde::to_vec_named(&request),
+        rmp_serde::to_vec_named(&answer),
+    ]
+    .map(|seed| seed.expect("encode a message"))
+    .into()
+}

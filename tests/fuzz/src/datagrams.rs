@@ -1,0 +1,214 @@
+//! Datagrams and raw packets: heartbeats, farm beats, ARP, neighbour discovery and ICMP echoes.
+
+use crate::Target;
+use crate::input::{ID, join, key_ring, records, round_trip};
+use cluster::NodeId;
+use cluster::heartbeat::{self, Peer, Profile};
+use cluster::net::beats::{Packet, Window};
+use fsrepl::wire::datagram::{DatagramOpener, DatagramSealer};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+use vip::announce::{self, rival};
+use vip::farm::beat::Beat;
+use vip::farm::membership::{Action, Membership};
+use vip::farm::settings::{Affinity, Protocol, Rule, Settings, VirtualAddress};
+
+pub const TARGETS: &[Target] = &[
+    Target::new("datagrams", datagrams, datagram_seeds),
+    Target::new("heartbeats", heartbeats, heartbeat_seeds),
+    Target::new("farm-beats", farm_beats, farm_seeds),
+    Target::new("neighbour-packets", neighbours, neighbour_seeds),
+    Target::new("echo-replies", echo_replies, echo_seeds),
+];
+
+/// The time between two records of an input.
+const STEP: Duration = Duration::from_millis(100);
+
+/// Each record is tried as a datagram without the key, and then sealed as a farm packet.
+fn datagrams(input: &[u8]) -> bool {
+    let sealer = DatagramSealer::new(&key_ring()).expect("create a sealer");
+    let mut opener = DatagramOpener::new(key_ring());
+    let (mut window, mut seen) = (Window::default(), BTreeSet::new());
+    for record in records(input) {
+        let Ok(mut sealed) = sealer.seal(1, 0, record) else {
+            return false;
+        };
+        // XOR keeps most of a valid header, and thus reaches the checks behind the magic number.
+        let mut forged = sealed.clone();
+        forged.iter_mut().zip(record).for_each(|(a, b)| *a ^= b);
+        assert!(forged == sealed || opener.open(0, &mut forged).is_err());
+        assert!(opener.open(0, &mut record.to_vec()).is_err());
+        assert_eq!(opener.open(0, &mut sealed), Ok((1, record)));
+        if let Some(packet) = Packet::decode(record) {
+            assert_eq!(packet.encode(), record);
+            let is_fresh = window.take(packet.epoch, packet.seq);
+            assert!(
+                !is_fresh || seen.insert((packet.epoch, packet.seq)),
+                "a replayed packet was accepted"
+            );
+        }
+    }
+    !seen.is_empty()
+}
+
+fn datagram_seeds() -> Vec<Vec<u8>> {
+    let packet = |seq| Packet {
+        from: NodeId(1),
+        epoch: 1,
+        seq,
+        bytes: b"beat",
+    };
+    vec![join([1, 3, 2, 3, 200].map(|seq| packet(seq).encode()))]
+}
+
+fn peer(node: u16) -> Peer {
+    Peer::new(NodeId(node), 2, Profile::LAN, 1, ID, Duration::ZERO)
+}
+
+/// Feeds heartbeats to the failure detector, which must still produce valid ones of its own.
+fn heartbeats(input: &[u8]) -> bool {
+    let decode = |bytes: &[u8]| heartbeat::Beat::decode(bytes).ok();
+    let (mut peer, mut is_accepted) = (peer(1), true);
+    for (record, step) in records(input).into_iter().zip(1..) {
+        let own = peer.beat(NodeId(0), 0, 0).expect("network 0 exists");
+        assert_eq!(decode(&own.encode()), Some(own));
+        match round_trip(record, decode, heartbeat::Beat::encode) {
+            Some(beat) => drop(peer.receive(&beat, STEP * step)),
+            None => is_accepted = false,
+        }
+        peer.tick(STEP * step);
+    }
+    is_accepted
+}
+
+fn heartbeat_seeds() -> Vec<Vec<u8>> {
+    let (mut receiver, mut sender) = (peer(1), peer(0));
+    vec![join((1..5).map(|step| {
+        let own = receiver.beat(NodeId(0), 0, 0).expect("network 0 exists");
+        sender.receive(&own, STEP * step);
+        let beat = sender.beat(NodeId(1), 0, 0).expect("network 0 exists");
+        receiver.receive(&beat, STEP * step);
+        beat.encode()
+    }))]
+}
+
+const FARM: [&str; 3] = ["a", "b", "c"];
+
+fn farm_member(member: u8) -> Membership {
+    let mut settings = Settings::new("web", &FARM);
+    settings.addresses.push(VirtualAddress {
+        ip: IpAddr::from([10, 0, 0, 100]),
+        prefix: 24,
+        interface: None,
+    });
+    settings.rules.push(Rule {
+        name: "http".into(),
+        protocol: Protocol::Tcp,
+        port: 80,
+        affinity: Affinity::ClientIp,
+    });
+    let settings = settings.checked().expect("valid farm settings");
+    let macs = vec![[2, 0, 0, 0, 0, member]];
+    let mut membership = Membership::new(settings, member, 1, macs, Duration::ZERO);
+    membership.set_up(true, Duration::ZERO);
+    membership
+}
+
+/// Advances a farm member and returns the beats that it sends.
+fn tick(member: &mut Membership, now: Duration) -> Vec<Beat> {
+    let mut beats = Vec::new();
+    for action in member.tick(now) {
+        match action {
+            Action::Load(plan) => member.loaded(plan, now),
+            Action::Send(beat) => beats.push(beat),
+        }
+    }
+    beats
+}
+
+/// Feeds beats to a farm member, whose own beats must remain decodable.
+fn farm_beats(input: &[u8]) -> bool {
+    let (mut member, mut is_accepted) = (farm_member(0), true);
+    for (record, step) in records(input).into_iter().zip(1..) {
+        let beat = round_trip(record, |bytes| Beat::decode(bytes).ok(), Beat::encode);
+        is_accepted &= beat.is_some_and(|beat| member.hear(beat, STEP * step).is_ok());
+        for own in tick(&mut member, STEP * step) {
+            assert_eq!(Beat::decode(&own.encode()), Ok(own));
+        }
+    }
+    is_accepted
+}
+
+fn farm_seeds() -> Vec<Vec<u8>> {
+    let (mut receiver, mut sender) = (farm_member(0), farm_member(1));
+    let mut beats = Vec::new();
+    for now in (1..40).map(|step| STEP * step) {
+        for beat in tick(&mut sender, now) {
+            beats.push(beat.encode());
+            receiver.hear(beat, now).expect("a genuine beat");
+        }
+        for beat in tick(&mut receiver, now) {
+            sender.hear(beat, now).expect("a genuine beat");
+        }
+    }
+    vec![join(beats)]
+}
+
+/// Any host on the network can send these, so the ICMPv6 checksum is corrected first.
+fn neighbours(input: &[u8]) -> bool {
+    let mut frame = input.to_vec();
+    correct_icmpv6_checksum(&mut frame);
+    let Some(claim) = rival::claim(&frame) else {
+        return false;
+    };
+    assert!(!claim.ip.is_unspecified() && claim.mac.is_unicast());
+    assert_eq!(rival::rival(&frame, claim.ip, &[claim.mac]), None);
+    for announcement in announce::frames(claim.ip, claim.mac) {
+        assert_eq!(rival::claim(&announcement), Some(claim));
+    }
+    true
+}
+
+fn correct_icmpv6_checksum(frame: &mut [u8]) -> Option<()> {
+    const ICMPV6: u32 = 58;
+    let (headers, message) = frame.split_at_mut_checked(14 + 40)?;
+    (headers[12..14] == [0x86, 0xdd]).then_some(())?;
+    let length = u16::from_be_bytes([headers[18], headers[19]]);
+    let message = message.get_mut(..length.into())?;
+    message.get_mut(2..4)?.fill(0);
+    let word = |pair: &[u8]| u32::from(pair[0]) << 8 | u32::from(*pair.get(1).unwrap_or(&0));
+    let words = headers[22..].chunks(2).chain(message.chunks(2)).map(word);
+    let mut sum = words.sum::<u32>() + u32::from(length) + ICMPV6;
+    while sum > 0xffff {
+        sum = (sum & 0xffff) + (sum >> 16);
+    }
+    message[2..4].copy_from_slice(&(!(sum as u16)).to_be_bytes());
+    Some(())
+}
+
+fn neighbour_seeds() -> Vec<Vec<u8>> {
+    let mac = [2, 0, 0, 0, 0, 1].into();
+    let v6 = "fd00::1".parse().expect("an address");
+    let mut seeds = announce::frames(IpAddr::from([10, 0, 0, 1]), mac);
+    seeds.extend(announce::frames(v6, mac));
+    seeds.push(announce::question(v6, mac, "fe80::1".parse().ok()));
+    seeds
+}
+
+const TOKEN: [u8; 16] = [7; 16];
+
+/// Replies from the tiebreaker. Only a packet that contains the token may count.
+fn echo_replies(input: &[u8]) -> bool {
+    let is_reply = [IpAddr::from([1; 4]), IpAddr::from([1; 16])]
+        .into_iter()
+        .any(|address| cluster::ping::answers(address, input, &TOKEN));
+    assert!(!is_reply || input.windows(TOKEN.len()).any(|bytes| bytes == TOKEN));
+    is_reply
+}
+
+fn echo_seeds() -> Vec<Vec<u8>> {
+    let echo = |kind| [&[kind, 0, 0, 0, 7, 7, 0, 1][..], &TOKEN].concat();
+    let with_ip_header = [&[0x45][..], &[0; 19], &echo(0)].concat();
+    vec![echo(0), echo(129), with_ip_header]
+}

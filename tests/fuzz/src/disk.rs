@@ -1,0 +1,367 @@
+//! Files that the product writes and reads back.
+//!
+//! The targets recompute checksums after a mutation, using their own copy of each format. If a
+//! format changes, its seeds are rejected and the replay test fails.
+
+use crate::Target;
+use crate::input::{ID, from_json, is_json, join, json_seeds, msgpack, records};
+use crate::sandbox::{Scratch, confined, open_dir};
+use cluster::daemon::status_store::DesiredState;
+use cluster::engine::EngineSpec;
+use cluster::heartbeat::Profile;
+use cluster::login::Users;
+use cluster::module::application::StartRecord;
+use cluster::module::events::{self, EventLog, LogEvent};
+use cluster::quorum::witness::WitnessRequest;
+use cluster::witness::WitnessedCluster;
+use fsrepl::activity_log::{ActivityLog, Limits};
+use fsrepl::id::ObjectId;
+use fsrepl::identity::{Identity, boot_id};
+use fsrepl::kept::consistent::{Keep, UndoHeader};
+use fsrepl::node::registry::Registry;
+use fsrepl::objects::Objects;
+use fsrepl::wire::KeyRing;
+use fsrepl::{limits, op};
+use serde_json::json;
+use std::fs;
+use std::path::Path;
+use std::sync::LazyLock;
+
+pub const TARGETS: &[Target] = &[
+    Target::new("activity-log", activity_log, activity_log_seeds),
+    Target::new("rollback-log", rollback_log, rollback_seeds),
+    Target::new("object-table", object_table, object_table_seeds).requiring_root(),
+    Target::new("identity", identity, identity_seeds),
+    Target::new("witness-record", witness_record, witness_record_seeds),
+    Target::new("key-file", key_file, key_seeds),
+    Target::new("event-log", event_log, event_seeds),
+    Target::new("state-files", state_files, state_seeds),
+    Target::new("mount-table", mount_table, mount_seeds),
+];
+
+const BLOCK: usize = 4096;
+
+/// Modifies a file that is too large to be an input itself. Each record consists of a block number
+/// (one byte), an offset in the block (two bytes) and the bytes to write there. Blocks of zeros are
+/// not counted, and positions wrap around.
+fn patch(image: &mut [u8], input: &[u8]) {
+    let mut blocks: Vec<_> = image.chunks_exact_mut(BLOCK).collect();
+    blocks.retain(|block| **block != [0; BLOCK]);
+    for record in records(input) {
+        if let Some((&[number, low, high], bytes)) = record.split_first_chunk() {
+            let index = usize::from(number) % blocks.len();
+            let offset = usize::from(u16::from_le_bytes([low, high])) % BLOCK;
+            let old = blocks[index][offset..].iter_mut();
+            old.zip(bytes).for_each(|(old, new)| *old = *new);
+        }
+    }
+}
+
+/// The first byte selects whether the checksums are recomputed; the rest is applied by [`patch`].
+/// A damaged log must be reported as entirely dirty, and reopening must not lose a dirty region.
+fn activity_log(input: &[u8]) -> bool {
+    const FILE: &str = "dirty-log";
+    const LIMITS: Limits = Limits {
+        slots: limits::JOURNAL_SLOTS_MIN,
+    };
+    static IMAGE: LazyLock<Vec<u8>> = LazyLock::new(|| {
+        let scratch = Scratch::new();
+        let log = ActivityLog::create(open_dir(scratch.path()), LIMITS).expect("create a log");
+        log.equal(ObjectId(1 << 20)).expect("clear the log");
+        let operation = log.begin();
+        operation.mark_extent(ObjectId(16), 0, 1).expect("mark");
+        operation.mark_entries(ObjectId::ROOT).expect("mark");
+        fs::read(scratch.path().join(FILE)).expect("read the log")
+    });
+    let Some((mode, patches)) = input.split_first() else {
+        return false;
+    };
+    let mut image = IMAGE.clone();
+    patch(&mut image, patches);
+    if mode & 1 != 0 {
+        reseal_activity_log(&mut image);
+    }
+    let scratch = Scratch::new();
+    scratch.write(FILE, &image);
+    let open = || {
+        let opened = ActivityLog::open(open_dir(scratch.path()), LIMITS);
+        opened.expect("a damaged log is replaced").1
+    };
+    let (first, second) = (open(), open());
+    assert!(first.full_compare_reason.is_none() || first.dirty.is_everything());
+    assert_eq!(second.full_compare_reason, None);
+    assert!(first.dirty.keys().all(|key| second.dirty.covers(key)));
+    first.full_compare_reason.is_none()
+}
+
+fn reseal_activity_log(image: &mut [u8]) {
+    let ring_key = blake3::derive_key("understudy dirty log records 1", &image[8..24]);
+    let superblock_key = blake3::derive_key("understudy dirty log superblock 1", &[]);
+    let last = image.len() / BLOCK - 1;
+    for (index, block) in image.chunks_exact_mut(BLOCK).enumerate() {
+        let (key, position) = match index {
+            0 => (&superblock_key, 0),
+            _ if index == last => (&superblock_key, 1),
+            _ => (&ring_key, index as u64 - 1),
+        };
+        for (sector, number) in block.chunks_exact_mut(512).zip(0u8..) {
+            let (content, checksum) = sector.split_at_mut(512 - 8);
+            let mut hasher = blake3::Hasher::new_keyed(key);
+            hasher.update(content).update(&position.to_le_bytes());
+            checksum.copy_from_slice(&hasher.update(&[number]).finalize().as_bytes()[..8]);
+        }
+    }
+}
+
+fn activity_log_seeds() -> Vec<Vec<u8>> {
+    // In the first ring blocks, which hold the newest records: the ID floor, and a marked object.
+    let patches = join([vec![1, 16, 0, 1, 1], vec![2, 52, 0, 17]]);
+    vec![vec![0], [&[1][..], &patches].concat()]
+}
+
+/// The first record is the body of the header. Each further record consists of the length of its
+/// payload (one byte), its body and its payload; a length of 255 appends the bytes unsealed, as a
+/// torn write would.
+fn rollback_log(input: &[u8]) -> bool {
+    const MAGIC: &[u8] = b"usundo1\n";
+    let digest = |parts: &[&[u8]]| blake3::hash(&parts.concat()).as_bytes()[..16].to_vec();
+    let records = records(input);
+    let header = records[0];
+    let id = msgpack::<UndoHeader>(header).map_or(ID, |header| header.id);
+    let length = (header.len() as u32).to_le_bytes();
+    let mut log = [MAGIC, &length, &digest(&[MAGIC, header]), header].concat();
+    log.resize(BLOCK, 0);
+    for (&length, rest) in records[1..].iter().filter_map(|r| r.split_first()) {
+        if length == u8::MAX {
+            log.extend(rest);
+            continue;
+        }
+        let (body, payload) = rest.split_at(rest.len().saturating_sub(length.into()));
+        let position = (log.len() as u64).to_le_bytes();
+        let mut lengths = (body.len() as u32).to_le_bytes().to_vec();
+        lengths.extend((payload.len() as u64).to_le_bytes());
+        log.extend(&lengths);
+        log.extend(digest(&[id.as_bytes(), &position, &lengths, body]));
+        log.extend(digest(&[id.as_bytes(), &position, b"payload", payload]));
+        log.extend([body, payload].concat());
+    }
+    let scratch = Scratch::new();
+    let path = scratch.write("consistent/log", &log);
+    let open = || Keep::open(&open_dir(scratch.path()), "boot", || Ok(()));
+    if !matches!(open(), Ok(Some(_))) {
+        return false;
+    }
+    // Recovery truncates a torn tail. What remains must be a complete log.
+    let recovered = fs::read(&path).expect("read the log");
+    assert!(log[BLOCK..].starts_with(&recovered[BLOCK..]));
+    assert!(matches!(open(), Ok(Some(_))));
+    assert!(fs::read(&path).expect("read the log") == recovered);
+    recovered.len() == log.len()
+}
+
+fn rollback_seeds() -> Vec<Vec<u8>> {
+    let header: UndoHeader = from_json(json!([ID, "Keeping", ID, ID, "time", "boot", 1 << 20]));
+    let object = json!([12, 1, [1, 2, 3, 4, 5, 6, 7, 8]]);
+    let record =
+        |body, payload: &[u8]| [&[payload.len() as u8][..], &op::encode(&body), payload].concat();
+    vec![join([
+        op::encode(&header),
+        record(
+            json!({"Attributes": [object, 0o100_644, 0, 0, 9000, [1, 2], [["a", "b"]], 0]}),
+            b"",
+        ),
+        record(json!({"Name": [object, "name", [object, true]]}), b""),
+        record(json!({"Data": [12, 0]}), b"content"),
+        record(json!({"Flushed": 8192}), b""),
+        record(json!({"Hole": [12, 4096, 4096]}), b""),
+        record(json!({"Clone": [12]}), b""),
+    ])]
+}
+
+/// Damages the database of object IDs with [`patch`], then opens, reads and writes it.
+fn object_table(input: &[u8]) -> bool {
+    const FILE: &str = "/replica/.understudy/objects.redb";
+    confined(|| {
+        let hidden = open_dir("/replica/.understudy");
+        let open = || Objects::open(open_dir("/replica"), &hidden);
+        let objects = open().expect("create the table");
+        let mut entry = objects.table.get(ObjectId::ROOT).expect("the root entry");
+        for id in 16..20 {
+            entry.inode = 1000 + id;
+            objects.table.insert(ObjectId(id), entry.clone());
+        }
+        objects.table.commit(ObjectId(20)).expect("write the table");
+        drop(objects);
+
+        let mut image = fs::read(FILE).expect("read the table");
+        patch(&mut image, input);
+        fs::write(FILE, image).expect("damage the table");
+        let Ok(objects) = open() else {
+            return false;
+        };
+        let known = objects.table.known_in(ObjectId::FIRST, ObjectId(20));
+        objects.table.by_inode(1016);
+        objects.table.insert(ObjectId(21), entry);
+        objects.table.commit(ObjectId(21)).is_ok() && known.len() == 4
+    })
+}
+
+fn object_table_seeds() -> Vec<Vec<u8>> {
+    // Changes the unused end of the first block.
+    vec![vec![0, 0xf0, 0x0f, 1, 2, 3, 4]]
+}
+
+/// Appends the checksum line that identities and witness records carry.
+fn with_checksum(input: &[u8]) -> Vec<u8> {
+    let line = [input, b"\n"].concat();
+    let checksum = json!({"blake3": blake3::hash(&line).to_hex().as_str()});
+    [line, format!("{checksum}\n").into_bytes()].concat()
+}
+
+fn identity(input: &[u8]) -> bool {
+    let scratch = Scratch::new();
+    let root = open_dir(scratch.path());
+    scratch.write(".understudy/identity", input);
+    let _ = Identity::load(&root);
+    scratch.write(".understudy/identity", with_checksum(input));
+    let Ok(Some(identity)) = Identity::load(&root) else {
+        return false;
+    };
+    identity.store(&root).expect("store the identity");
+    assert_eq!(Identity::load(&root).expect("reload"), Some(identity));
+    true
+}
+
+fn identity_seeds() -> Vec<Vec<u8>> {
+    let mut identity = Identity::create("data");
+    identity.begin(ID, &[], "boot".into());
+    let mut file = json!(identity);
+    file["schema"] = 1.into();
+    json_seeds([file])
+}
+
+fn witness_record(input: &[u8]) -> bool {
+    let scratch = Scratch::new();
+    let _ = WitnessedCluster::load(&scratch.write("record", input));
+    let path = scratch.write("record", with_checksum(input));
+    let Ok(record) = WitnessedCluster::load(&path) else {
+        return false;
+    };
+    let claim = from_json(json!({"Claim": {"by": 1, "lineage": [ID], "next": uuid::Uuid::max()}}));
+    record.handle(ID, &claim).expect("write the record");
+    let reloaded = WitnessedCluster::load(&path).expect("reload the record");
+    let query = |record: &WitnessedCluster| record.handle(ID, &WitnessRequest::Query).ok();
+    assert_eq!(query(&reloaded), query(&record));
+    true
+}
+
+fn witness_record_seeds() -> Vec<Vec<u8>> {
+    let record = json!({"generation": ID, "primary": 0, "in_sync": [0, 1], "version": 1});
+    let memory = json!({"incarnation": ID, "modules": {ID.to_string(): record}});
+    json_seeds([json!({"schema": 1, "keys": [ID], "memory": memory})])
+}
+
+fn key_file(input: &[u8]) -> bool {
+    let Ok(ring) = KeyRing::load(&Scratch::new().write("key", input)) else {
+        return false;
+    };
+    assert!((1..=limits::KEYS).contains(&ring.iter().count()));
+    assert!(ring.iter().all(|key| ring.find(&key.id) == Some(key)));
+    true
+}
+
+fn key_seeds() -> Vec<Vec<u8>> {
+    let key = |digit: &str| format!("{} {}\n", digit.repeat(32), digit.repeat(64));
+    vec![format!("understudy-keys 1\n# comment\n{}{}", key("1"), key("a")).into_bytes()]
+}
+
+/// Whatever a module's event log contains, an event that is appended must be readable.
+fn event_log(input: &[u8]) -> bool {
+    let scratch = Scratch::new();
+    let path = scratch.write("pg.log", input);
+    let log = EventLog::open(&path, "node1", "pg", 1 << 20, 1).expect("open the log");
+    let event = LogEvent {
+        kind: events::Kind::State,
+        state: "PRIM".into(),
+        reason: "appended".into(),
+        reason_code: "appended".into(),
+        consequence: String::new(),
+    };
+    let seq = log.append(event).expect("append an event");
+    let entries = events::read(&path, 2).expect("read the log");
+    let last = entries.last().expect("the appended event");
+    assert_eq!((last.seq, last.reason.as_str()), (seq, "appended"));
+    entries.len() == 2
+}
+
+fn event_seeds() -> Vec<Vec<u8>> {
+    json_seeds([json!({
+        "schema": 1, "seq": 1_844_674_407_370_955_161_u64, "time": "2026-01-01T00:00:00Z",
+        "node": "node1", "module": "pg", "kind": "state", "reason": "a", "reason_code": "b",
+    })])
+}
+
+/// The small JSON and TOML files without a checksum. Each input is tried as all of them.
+fn state_files(input: &[u8]) -> bool {
+    let scratch = Scratch::new();
+    let file = scratch.write("users.toml", input);
+    let users = Users::load(scratch.path()).ok();
+    let start = StartRecord::read(&file);
+    let addresses = vip::manager::read_record(&file);
+    if let Some(users) = &users {
+        users.store(scratch.path()).expect("store the users");
+        assert!(Users::load(scratch.path()).is_ok_and(|again| again == *users));
+    }
+
+    let (registry, replica) = (Registry::new(scratch.path()), Path::new("/data"));
+    scratch.write(registry.path(replica), input);
+
+    // A conflict copy may be the only copy of its data, so it must be listed in any case.
+    scratch.write("kept/1/manifest.json", input);
+    let copies = fsrepl::kept::list(open_dir(scratch.path())).expect("list the conflict copies");
+    assert_eq!(copies.len(), 1);
+
+    users.is_some()
+        | start.is_ok()
+        | addresses.is_ok()
+        | registry.expected(replica).is_ok()
+        | is_json::<fsrepl::kept::Manifest>(input)
+        | is_json::<DesiredState>(input)
+        | is_json::<EngineSpec>(input)
+}
+
+fn state_seeds() -> Vec<Vec<u8>> {
+    let boot = boot_id().expect("read the boot ID");
+    let address = json!({"module": "pg", "ip": "10.0.0.100", "prefix": 24, "interface": "eth0"});
+    let mut seeds = json_seeds([
+        json!({"schema": 1, "boot": boot, "launch": "scripts", "leader": null, "started": true}),
+        json!({"version": 1, "boot_id": boot, "addresses": [address]}),
+        json!({"schema": 1, "name": "data", "dir": "/data", "set": ID}),
+        json!({"schema": 1, "started": true, "failover": true, "checks": true}),
+        json!({
+            "schema": 1, "id": "1", "time": "2026-01-01T00:00:00Z", "reason": "split brain",
+            "generation": ID, "files": 1, "directories": 1, "bytes": 1, "renamed_in": ["a"],
+        }),
+        json!({
+            "schema": 1, "module": "pg", "cluster": "demo", "me": 0, "me_name": "a", "peer": 1,
+            "peer_name": "b", "peer_addresses": ["10.0.0.2:7400"], "replication_addresses": [],
+            "key_file": "/key", "quorum": "none", "profile": Profile::LAN, "directory": "/data",
+            "exclude": [], "durable": false, "low_latency": false,
+            "role": {"secondary": {"discard": false}},
+        }),
+    ]);
+    seeds.push(b"number = 1\n[[user]]\nname = \"a\"\nrole = \"admin\"\npassword = \"b\"\n".into());
+    seeds
+}
+
+/// The kernel writes this file, but unprivileged users choose the names in it.
+fn mount_table(input: &[u8]) -> bool {
+    let mounts = fsrepl::node::mounts::read(&Scratch::new().write("mountinfo", input));
+    let mounts = mounts.expect("malformed lines are skipped");
+    assert!(mounts.len() <= input.split(|byte| *byte == b'\n').count());
+    !mounts.is_empty()
+}
+
+fn mount_seeds() -> Vec<Vec<u8>> {
+    vec![br"36 35 98:0 /a /mnt/b\040c ro,noatime master:1 - fuse.understudy data rw".into()]
+}

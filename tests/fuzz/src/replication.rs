@@ -1,0 +1,407 @@
+//! The replication protocol: handshake, frames, message bodies, and both ends of a session.
+
+use crate::Target;
+use crate::input::{PlainFrame, from_json, join, key_ring, msgpack};
+use crate::sandbox::{confined, open_dir};
+use crate::sockets::{self, deadline, intercept, interception, send_last};
+use fsrepl::activity_log::DirtySet;
+use fsrepl::apply::Exclude;
+use fsrepl::id::ObjectId;
+use fsrepl::identity::Identity;
+use fsrepl::objects::Objects;
+use fsrepl::op::{self, Op, Question, Said, kind};
+use fsrepl::replica::primary::Primary;
+use fsrepl::replica::secondary::{Ended, Keeper, Session};
+use fsrepl::replica::write_order::WriteOrder;
+use fsrepl::replica::{Ack, Hello, Refusal, Welcome};
+use fsrepl::resync::digest;
+use fsrepl::transport::{self, Link, ReaderThread, Receiver, Transport};
+use fsrepl::wire::{self, Auth, Channel, FrameReader, Header, Opener, Recv, Sealer, WireError};
+use fsrepl::{limits, verify};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use std::fs;
+use std::io::{self, Read};
+use std::net::TcpStream;
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+
+pub const TARGETS: &[Target] = &[
+    Target::new("handshake", handshake, handshake_seeds),
+    Target::new("frames", frames, frame_seeds),
+    Target::new("replication-bodies", bodies, body_seeds),
+    Target::new("secondary-session", secondary, secondary_seeds).requiring_root(),
+    Target::new("acknowledgements", acknowledgements, acknowledgement_seeds),
+];
+
+const HELLO: &[u8] = b"hello";
+
+/// Bit 1 of the first byte selects keys. Without them, frames carry no authentication, so the input
+/// reaches the code that only a peer with the key could reach otherwise.
+fn handshake(input: &[u8]) -> bool {
+    let is_keyed = input.first().is_some_and(|byte| byte & 2 != 0);
+    let auth = match is_keyed {
+        true => Auth::Keys(key_ring()),
+        false => Auth::Insecure,
+    };
+    let Some((client, server)) = intercept(
+        input,
+        |stream| wire::connect(&stream, &auth, Channel::Ordered, HELLO, deadline()),
+        |stream| wire::accept(&stream, &auth, deadline(), |_, _| Ok(HELLO.into())),
+    ) else {
+        return false;
+    };
+    for established in [&client, &server].into_iter().flatten() {
+        assert!(established.peer_hello.len() <= limits::HELLO);
+        assert!(
+            !is_keyed || established.peer_hello == HELLO,
+            "a forged hello was accepted"
+        );
+    }
+    client.is_ok() && server.is_ok()
+}
+
+fn handshake_seeds() -> Vec<Vec<u8>> {
+    /// The bytes that precede the hello in either direction: greeting and proof.
+    const PREAMBLE: u16 = 64 + 32;
+    let hello = sealed(&PlainFrame::record(Header::new(1), b"other", &[]));
+    let untouched = (0..4).map(|mode| interception(mode, u16::MAX, &[]));
+    let replaced = (0..2).map(|direction| interception(direction, PREAMBLE, &hello));
+    untouched.chain(replaced).collect()
+}
+
+/// Converts the frames of an input to their wire form, without keys.
+fn sealed(input: &[u8]) -> Vec<u8> {
+    let (mut sealer, mut wire) = (Sealer::insecure(), Vec::new());
+    PlainFrame::all(input).for_each(|frame| frame.seal(&mut sealer, &mut wire));
+    wire
+}
+
+/// Delivers bytes in chunks of at most `size`.
+struct Chunks<'a> {
+    rest: &'a [u8],
+    size: u64,
+}
+
+impl Recv for Chunks<'_> {
+    fn recv(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        (&mut self.rest).take(self.size).read(buffer)
+    }
+}
+
+/// The first byte is the size of each receive. Accepted frames must seal to the original bytes.
+fn frames(input: &[u8]) -> bool {
+    let Some((&size, wire)) = input.split_first() else {
+        return false;
+    };
+    let chunks = Chunks {
+        rest: wire,
+        size: u64::from(size) + 1,
+    };
+    let mut reader = FrameReader::with_buffer(chunks, Opener::insecure(), 256);
+    let (mut sealer, mut resealed) = (Sealer::insecure(), Vec::new());
+    let mut read_some = || -> Result<(), WireError> {
+        reader.fill()?;
+        while let Some(frame) = reader.next()? {
+            let mut header = *frame.header;
+            sealer.seal(&mut header, frame.body, frame.payload, &mut resealed)?;
+        }
+        Ok(())
+    };
+    let err = loop {
+        if let Err(err) = read_some() {
+            break err;
+        }
+    };
+    assert!(wire.starts_with(&resealed), "a round trip changed a frame");
+    let is_complete = matches!(err, WireError::Closed);
+    assert_eq!(is_complete, resealed.len() == wire.len(), "{err}");
+    is_complete
+}
+
+fn frame_seeds() -> Vec<Vec<u8>> {
+    let wire = |input: &Vec<u8>| [&[100][..], &sealed(input)].concat();
+    secondary_seeds().iter().map(wire).collect()
+}
+
+fn bodies(input: &[u8]) -> bool {
+    let digests = digest::unpack(input);
+    assert_eq!(digest::unpack(&digest::pack(&digests)), digests);
+    let refusal = Refusal::from_text(&String::from_utf8_lossy(input));
+    assert_eq!(Refusal::from_text(&refusal.to_text()), refusal);
+
+    let (hello, answer) = (msgpack::<Hello>(input), msgpack::<op::Answer>(input));
+    if let Some(Hello::Ordered { exclude, .. }) = &hello {
+        let _ = Exclude::new(exclude);
+    }
+    if let Some(Said::Marks {
+        keys, birth_floor, ..
+    }) = answer.as_ref().map(|answer| &answer.said)
+    {
+        let dirty = DirtySet::from_wire(keys.iter().copied(), *birth_floor);
+        for key in dirty.keys() {
+            let (first, last) = key.objects();
+            assert!(first <= last && key.bytes().1 > 0 && dirty.covers(key));
+        }
+    }
+    hello.is_some()
+        | answer.is_some()
+        | msgpack::<Welcome>(input).is_some()
+        | msgpack::<op::Create>(input).is_some()
+        | msgpack::<op::Name>(input).is_some()
+        | msgpack::<op::Rename>(input).is_some()
+        | msgpack::<op::SetAttr>(input).is_some()
+        | msgpack::<op::Fallocate>(input).is_some()
+        | msgpack::<op::Xattr>(input).is_some()
+        | msgpack::<op::Flags>(input).is_some()
+        | msgpack::<op::SyncNames>(input).is_some()
+        | msgpack::<op::SyncMeta>(input).is_some()
+        | msgpack::<op::Query>(input).is_some()
+        | msgpack::<op::Failed>(input).is_some()
+}
+
+/// Encodes the body of type `T` that is given as JSON. Structures may be written as arrays.
+#[track_caller]
+fn body<T: Serialize + DeserializeOwned>(value: Value) -> Vec<u8> {
+    op::encode(&from_json::<T>(value))
+}
+
+fn body_seeds() -> Vec<Vec<u8>> {
+    let id = crate::input::ID;
+    let answer = |said| body::<op::Answer>(json!([1, said]));
+    let mut seeds = vec![
+        body::<Hello>(json!({"Ordered": {
+            "session": id, "sender": Identity::create("data"), "incarnation": id, "floor": 16,
+            "lost_power": false, "exclude": ["/a/**", "*.{pid,tmp}"], "timeout_ms": 1000,
+        }})),
+        body::<Welcome>(json!(["reason", "code", "Changed", 1, 16, id])),
+        answer(json!({"Digests": [[4096, [1, 0, 0]]]})),
+        answer(json!({"Stats": [[1, [2, 3]], null]})),
+        answer(
+            json!({"Marks": {"keys": [[16, 0], [1, 1u64 << 56]], "birth_floor": 20, "more": false}}),
+        ),
+        answer(json!({"Made": [[16, 17, true]]})),
+        answer(json!({"Details": [[0o644, 0, 0, 1, [1, 2], 0, null, [], 0, null]]})),
+        answer(json!({"Entries": [[["name", 16]], false]})),
+    ];
+    for session in secondary_seeds() {
+        let bodies = PlainFrame::all(&session).map(|frame| frame.body.to_vec());
+        seeds.extend(bodies.filter(|body| !body.is_empty()));
+    }
+    seeds
+}
+
+/// Returns a link, its reader, and the peer's end of the connection.
+fn connection() -> (Arc<Link>, FrameReader<Receiver>, TcpStream) {
+    let (local, peer) = sockets::pair();
+    let (link, receiver) =
+        transport::open(local, Transport::Plain, ReaderThread::Any).expect("open a link");
+    (link, FrameReader::new(receiver, Opener::insecure()), peer)
+}
+
+struct NoRecords;
+
+impl Keeper for NoRecords {
+    fn in_sync(&self, _: ObjectId) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn checkpoint(&self, _: ObjectId, _: u32) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn left(&self, _: ObjectId) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+/// Runs a secondary's session against a hostile primary, then answers the queries in the input.
+/// Neither the files outside the replica nor its identity may change.
+///
+/// Sequence numbers in the input are relative to the expected one, so that frames can be reordered.
+fn secondary(input: &[u8]) -> bool {
+    const PROTECTED: [&str; 2] = ["/outside", "/replica/.understudy/identity"];
+    let (mut sealer, mut wire, mut queries) = (Sealer::insecure(), Vec::new(), Vec::new());
+    let mut expected = 1u64;
+    for mut frame in PlainFrame::all(input) {
+        let header = &mut frame.header;
+        if header.kind == kind::QUERY {
+            queries.extend(op::decode::<op::Query>(frame.body));
+            continue;
+        }
+        header.seq = expected.wrapping_add(header.seq.get()).into();
+        let continues = header.kind == kind::WRITE && header.flags & op::MORE != 0;
+        expected += u64::from(!continues && !matches!(header.kind, kind::PING | kind::AFTER));
+        frame.seal(&mut sealer, &mut wire);
+    }
+    let (link, reader, peer) = connection();
+    send_last(&peer, &wire);
+    confined(|| {
+        let hidden = open_dir("/replica/.understudy");
+        for path in PROTECTED {
+            fs::write(path, "protected").expect("write a protected file");
+        }
+        let snapshot = || {
+            let state = |path| {
+                let stat = fs::symlink_metadata(path).expect("a protected file still exists");
+                let times = (stat.mtime(), stat.mtime_nsec());
+                (stat.mode(), stat.uid(), stat.nlink(), stat.len(), times)
+            };
+            (state("/"), PROTECTED.map(state))
+        };
+        let before = snapshot();
+        let objects = Arc::new(Objects::new(open_dir("/replica")).expect("open the replica"));
+        objects.settle(&hidden).expect("prepare the replica");
+        let session = Session::new(
+            objects.clone(),
+            link,
+            Sealer::insecure(),
+            Arc::new(NoRecords),
+            None,
+            WriteOrder::default(),
+        );
+        let ended = session.serve(reader, &hidden, Exclude::default());
+        for query in queries {
+            answer_query(&objects, &query.question);
+        }
+        assert_eq!(snapshot(), before, "the session changed a protected file");
+        matches!(ended, Ended::Wire(WireError::Closed))
+    })
+}
+
+fn answer_query(objects: &Objects, question: &Question) {
+    match question {
+        Question::Digests { block, pieces } => drop(digest::answer(objects, *block, pieces)),
+        Question::Blocks {
+            direct,
+            block,
+            pieces,
+        } => drop(digest::answer_from(objects, *direct, *block, pieces)),
+        Question::Stats(ids) => drop(digest::stats(objects, ids)),
+        Question::Details(ids) => drop(verify::details(objects, ids)),
+        Question::Entries { dir, after } => drop(verify::entries(objects, *dir, after)),
+        Question::Data(id, from) => drop(verify::data(objects, *id, *from)),
+        Question::Marks(_) | Question::Made => {}
+    }
+}
+
+fn secondary_seeds() -> Vec<Vec<u8>> {
+    let (root, file, dir, symlink) = (1, 16, 17, 18);
+    let header = |kind, object| Header::new(kind).at(object, 0).mtime(1, 2);
+    let frame = |header, body: Vec<u8>| PlainFrame::record(header, &body, &[]);
+    let entry = |name: &str, mode: u32, target: Option<&str>| {
+        json!([root, name, [mode & 0o777, 0], mode, 0, 0, 0, target, [1, 2]])
+    };
+    let entries = [
+        (file, entry("f", 0o100_644, None)),
+        (dir, entry("d", 0o040_755, None)),
+        (symlink, entry("s", 0o120_777, Some("/outside"))),
+    ];
+    let name = |parent: u64, name: &str| json!([parent, name, [1, 2]]);
+    let write = PlainFrame::record(header(kind::WRITE, file), &[], b"content");
+    let meta = |object, mode: u32, size: Option<u64>| {
+        let meta = body::<op::SyncMeta>(json!([mode, 0, 0, size, [], null]));
+        frame(header(kind::SYNC_META, object), meta)
+    };
+    let query = |question| {
+        frame(
+            Header::new(kind::QUERY),
+            body::<op::Query>(json!([1, question])),
+        )
+    };
+    let done = frame(Header::new(kind::SYNC_DONE), vec![]);
+
+    let names = body::<op::SyncNames>(json!([entries]));
+    let resync = [
+        frame(header(kind::SYNC_NAMES, root).flags(op::FIRST), names),
+        frame(
+            header(kind::SYNC_NAMES, dir).flags(op::FIRST),
+            body::<op::SyncNames>(json!([[]])),
+        ),
+        frame(header(kind::PARK, file), body::<op::Name>(name(root, "f"))),
+        frame(
+            header(kind::PLACE, file),
+            body::<op::Create>(entries[0].1.clone()),
+        ),
+        frame(Header::new(kind::SYNC_PURGE), vec![]),
+        write.clone(),
+        meta(file, 0o100_600, Some(7)),
+        meta(dir, 0o040_700, None),
+        meta(symlink, 0o120_777, None),
+        done.clone(),
+        query(json!({"Digests": {"block": 4096, "pieces": [[file, 0, 1]]}})),
+        query(json!({"Details": [root, file, symlink]})),
+        query(json!({"Entries": {"dir": root, "after": ""}})),
+    ];
+
+    let create = |(id, entry)| frame(header(kind::CREATE, id), body::<op::Create>(entry));
+    let created = entries.map(create);
+    let attributes = op::ATTR_SIZE | op::ATTR_OWNER_MODE | op::ATTR_MTIME;
+    let live = [
+        write,
+        frame(
+            header(kind::FALLOCATE, file),
+            body::<op::Fallocate>(json!([4096])),
+        ),
+        frame(
+            header(kind::SETATTR, file).aux(attributes, 0),
+            body::<op::SetAttr>(json!([3, 0o100_600, 1, 1])),
+        ),
+        PlainFrame::record(
+            header(kind::SETXATTR, file),
+            &body::<op::Xattr>(json!(["trusted.a", 0o100_600])),
+            b"value",
+        ),
+        frame(header(kind::LINK, file), body::<op::Name>(name(dir, "l"))),
+        frame(
+            header(kind::RENAME, file),
+            body::<op::Rename>(json!([name(root, "f"), name(dir, "g"), 0])),
+        ),
+        frame(header(kind::UNLINK, file), body::<op::Name>(name(dir, "l"))),
+        frame(header(kind::FSYNC, file).flags(op::STABLE), vec![]),
+        frame(Header::new(kind::SYNC_ALL).flags(op::STABLE), vec![]),
+    ];
+    vec![
+        join(resync),
+        join([&created[..], &live].concat()),
+        join([&[done][..], &created, &live].concat()),
+    ]
+}
+
+/// Lets a primary with two operations in flight read the responses of a hostile secondary.
+fn acknowledgements(input: &[u8]) -> bool {
+    let (link, reader, peer) = connection();
+    let (losses, lost) = crossbeam::channel::unbounded();
+    let primary = Arc::new(Primary::new(Ack::Memory, WriteOrder::default(), losses));
+    primary
+        .attach(1, wire::WRITE_ORDER, link, Sealer::insecure(), reader)
+        .expect("attach the link");
+    let operation = Op::new(kind::FSYNC, ObjectId::ROOT);
+    primary.push(&operation, false);
+    let last = primary.push(&operation, true).expect("the link is up");
+    send_last(&peer, &sealed(input));
+    lost.recv_timeout(sockets::TIMEOUT)
+        .expect("the end of the stream is reported");
+    let is_applied = primary.wait_applied(last);
+    let acknowledges =
+        |frame: PlainFrame<'_>| frame.header.kind == kind::ACK && frame.header.seq.get() >= last;
+    assert!(
+        !is_applied || PlainFrame::all(input).any(acknowledges),
+        "an operation completed without an acknowledgement"
+    );
+    is_applied
+}
+
+fn acknowledgement_seeds() -> Vec<Vec<u8>> {
+    let ack = |seq: u64| {
+        PlainFrame::record(
+            Header::new(kind::ACK).order(seq, 0),
+            &seq.to_le_bytes(),
+            &[],
+        )
+    };
+    let failed = body::<op::Failed>(json!(["disk full"]));
+    let failed = PlainFrame::record(Header::new(kind::FAILED), &failed, &[]);
+    vec![join([ack(1), ack(2)]), join([ack(2), failed])]
+}
