@@ -120,6 +120,13 @@ fn failed(why: impl Into<redb::Error>) -> io::Error {
     }
 }
 
+impl Drop for Store {
+    fn drop(&mut self) {
+        // Closing commits the allocator state, which can panic if the file is damaged.
+        contain(|| *self.open.get_mut() = None);
+    }
+}
+
 impl Store {
     /// Opens the database in `dir` (the hidden directory), or makes it. `root` is the handle of the directory whose
     /// objects it holds: in a copy of the whole directory handles mean nothing.
@@ -342,7 +349,8 @@ fn sound<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
 }
 
 fn open_or_begin(dir: &OwnedFd, root: &Handle) -> io::Result<(Open, Meta)> {
-    match open_one(dir, root) {
+    // redb can panic on a damaged page in any call, including the first read and closing the file.
+    match sound(|| open_one(dir, root)) {
         Err(why) if why.kind() == io::ErrorKind::InvalidData => {
             tracing::warn!(%why, aside = ASIDE, "the table of objects cannot be read and is begun anew: the next sync compares everything");
             renameat(dir, FILE, dir, ASIDE)?;
@@ -364,11 +372,9 @@ fn open_one(dir: &OwnedFd, root: &Handle) -> io::Result<(Open, Meta)> {
     let own = file.try_clone()?;
     let mut builder = Database::builder();
     builder.set_cache_size(OBJECTS_CACHE);
-    let database = sound(|| {
-        builder
-            .create_with_backend(FileBackend::new(file).map_err(failed)?)
-            .map_err(failed)
-    })?;
+    let database = builder
+        .create_with_backend(FileBackend::new(file).map_err(failed)?)
+        .map_err(failed)?;
     if new {
         let mut write = database.begin_write().map_err(failed)?;
         write.set_quick_repair(true);
