@@ -149,7 +149,8 @@ impl EventLog {
     /// It could not be written to the file.
     pub fn append(&self, event: LogEvent) -> io::Result<u64> {
         let mut state = self.state.lock();
-        state.last += 1;
+        // The number was read from the file, which may be damaged.
+        state.last = state.last.saturating_add(1);
         let entry = Entry {
             schema: 1,
             seq: state.last,
