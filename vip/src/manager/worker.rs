@@ -1,4 +1,5 @@
-//! The thread behind [`super::Manager`]: the shell around what is decided about an address that is watched, which is pure ([`judge`]).
+//! The thread behind [`super::Manager`]: it performs the I/O for [`decide`], the pure function
+//! that evaluates a watched address.
 
 use super::wanted::{self, Held, OnLoss, Reason, Recorded, Wanted};
 use super::{ASK_BOUND, Event, VipError, reset};
