@@ -1,6 +1,7 @@
 # MySQL and MariaDB: everything their scripts share. The module's own server.sh says how the programs are called.
-# Reads MYSQL_DATA, MYSQL_CONFIG, MYSQL_USER, MYSQL_SOCKET, MYSQL_LOGIN, MYSQL_UNIT, MYSQL_OPTIONS.
+# Reads MYSQL_BIN, MYSQL_DATA, MYSQL_CONFIG, MYSQL_USER, MYSQL_SOCKET, MYSQL_LOGIN, MYSQL_UNIT, MYSQL_OPTIONS.
 # shellcheck shell=sh
+MYSQL_BIN=${MYSQL_BIN:-}
 MYSQL_USER=${MYSQL_USER:-mysql}
 MYSQL_CONFIG=${MYSQL_CONFIG:-}
 MYSQL_LOGIN=${MYSQL_LOGIN:-}
@@ -10,8 +11,21 @@ CHECK_SECONDS=${CHECK_SECONDS:-4}
 # Read by wait_ready as well.
 export UNIT_USED=
 
-# first_of COMMAND...: the first one that is installed.
+# in_program_directory COMMAND...: prints the path of the first command that is in MYSQL_BIN; fails if none is.
+in_program_directory() {
+    [ -n "$MYSQL_BIN" ] || return 1
+    for first; do
+        if [ -x "$MYSQL_BIN/$first" ]; then
+            printf '%s\n' "$MYSQL_BIN/$first"
+            return
+        fi
+    done
+    return 1
+}
+
+# first_of COMMAND...: prints the path of the first command that is installed, searching MYSQL_BIN before PATH.
 first_of() {
+    in_program_directory "$@" && return
     for first; do
         if has "$first"; then
             command -v "$first"
@@ -28,6 +42,10 @@ find_server() {
     # A forced stop needs nothing but the processes, and may find the data cut off.
     forced || [ -d "$MYSQL_DATA/mysql" ] || fail "$MYSQL_DATA holds no $PRODUCT data (no folder 'mysql'): create it, or correct MYSQL_DATA"
     must_be_user "$MYSQL_USER"
+    # The server never falls back to PATH, where the same name may belong to another product or version.
+    # shellcheck disable=SC2086
+    [ -z "$MYSQL_BIN" ] || in_program_directory $SERVER_PROGRAMS > /dev/null ||
+        fail "cannot find $PRODUCT's server ($SERVER_PROGRAMS) in $MYSQL_BIN: install it there, or correct MYSQL_BIN"
     # These are lists of words.
     # shellcheck disable=SC2086
     my_server=$(first_of $SERVER_PROGRAMS) || exit 1
@@ -83,7 +101,8 @@ clear_leftovers() {
     install -d -m 755 -o "$MYSQL_USER" "$APP_RUN/server"
 }
 
-# Symbolic links and .isl files are how tables live elsewhere; seen before the server is.
+# Finds tables outside the data directory before the server starts: symbolic links, and MariaDB's .isl files.
+# MySQL has no .isl files; check_directories covers its external tables.
 find_elsewhere() {
     must_be_replicated "the data directory" "$MYSQL_DATA"
     found_by "$MYSQL_USER" "$MYSQL_DATA" -type l -o -name '*.isl' > "$APP_RUN/elsewhere"
@@ -143,28 +162,60 @@ weak() {
     esac
 }
 
+# Crash recovery reads the binary log to decide which prepared transactions were committed, so the other node must find it.
+check_binary_log() {
+    weak sync_binlog 1 "the binary log and the tables disagree after a failover, which breaks replicas and point-in-time recovery"
+    my_log=$(variable log_bin_basename)
+    my_index=$(variable log_bin_index)
+    must_be_replicated "the binary log" "$(dirname "$my_log")"
+    [ "$(dirname "$my_index")" = "$(dirname "$my_log")" ] || must_be_replicated "the binary log index" "$(dirname "$my_index")"
+    my_host=$(variable hostname)
+    case ${my_log##*/} in
+        "$my_host-bin" | "${my_host%%.*}-bin")
+            problem "the binary log is named after this host (${my_log##*/}): under another host name the server does not find it," \
+                "and crash recovery rolls back acknowledged commits. Set the same name on both nodes, for example log_bin = binlog under [mysqld]"
+            ;;
+    esac
+}
+
+# check_directory NAME PATH: a relative path starts at the data directory, and an empty one is the data directory.
+check_directory() {
+    case $2 in
+        "") ;;
+        /*) must_be_replicated "$1" "$2" ;;
+        *) must_be_replicated "$1" "$MYSQL_DATA/$2" ;;
+    esac
+}
+
+check_directories() {
+    for my_name in innodb_data_home_dir innodb_log_group_home_dir innodb_undo_directory innodb_doublewrite_dir; do
+        check_directory "$my_name" "$(variable "$my_name")"
+    done
+    # MySQL creates tablespaces only in the directories above and in this list, which is separated by semicolons.
+    my_list="$(variable innodb_directories);"
+    while [ -n "$my_list" ]; do
+        check_directory "an entry of innodb_directories" "${my_list%%;*}"
+        my_list=${my_list#*;}
+    done
+}
+
 check_settings() {
-    my_variables=$(ask "SHOW GLOBAL VARIABLES") || {
+    my_variables=$(ask "SHOW GLOBAL VARIABLES; SHOW GLOBAL STATUS LIKE 'Innodb_redo_log_enabled'") || {
         warn "cannot ask $PRODUCT for its settings: durability is not checked. Allow root to log in through the socket, or name a file with user and password as MYSQL_LOGIN"
         return
     }
     weak innodb_flush_log_at_trx_commit 1 "the last acknowledged commits are lost in a failover"
-    weak innodb_doublewrite ON "a page torn by a crash or a failover cannot be repaired"
+    # In MySQL, DETECT_AND_RECOVER is another name for ON.
+    [ "$(variable innodb_doublewrite)" = DETECT_AND_RECOVER ] ||
+        weak innodb_doublewrite ON "a page torn by a crash or a failover cannot be repaired"
     case $(variable innodb_flush_method) in
         nosync | littlesync) dangerous innodb_flush_method "$(variable innodb_flush_method)" "nothing is ever flushed to disk" "innodb_flush_method = fsync or O_DIRECT under [mysqld]" ;;
+        O_DIRECT_NO_FSYNC) dangerous innodb_flush_method O_DIRECT_NO_FSYNC "in a replicated directory, direct writes are durable only after fsync" "innodb_flush_method = fsync or O_DIRECT under [mysqld]" ;;
     esac
-    if [ "$(variable log_bin)" = ON ]; then
-        weak sync_binlog 1 "the binary log and the tables disagree after a failover, which breaks replicas and point-in-time recovery"
-        must_be_replicated "the binary log" "$(dirname "$(variable log_bin_basename)")"
-    fi
-    for my_name in innodb_data_home_dir innodb_log_group_home_dir innodb_undo_directory; do
-        my_value=$(variable "$my_name")
-        case $my_value in
-            "") ;;
-            /*) must_be_replicated "$my_name" "$my_value" ;;
-            *) must_be_replicated "$my_name" "$MYSQL_DATA/$my_value" ;;
-        esac
-    done
+    [ "$(variable Innodb_redo_log_enabled)" != OFF ] ||
+        problem "the redo log is disabled: the server cannot start after a crash or a failover. Run ALTER INSTANCE ENABLE INNODB REDO_LOG"
+    [ "$(variable log_bin)" != ON ] || check_binary_log
+    check_directories
     [ "$(readlink -m "$(variable datadir)")" = "$my_real_data" ] ||
         problem "the server uses the data directory $(variable datadir), the module $MYSQL_DATA: make them the same"
     my_fragile=$(ask "SELECT CONCAT(table_schema, '.', table_name) FROM information_schema.tables WHERE engine IN ('MyISAM', 'MEMORY')
