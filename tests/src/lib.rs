@@ -18,6 +18,7 @@ pub mod lab;
 pub mod ledger;
 pub mod machines;
 pub mod model;
+pub mod mysql;
 pub mod pair;
 pub mod rng;
 pub mod sim;

@@ -176,6 +176,12 @@ impl Site {
     /// Makes the module from a ready template, as the README tells a newcomer to: `init`, `invite`, `join`, `module create`, `config push`,
     /// `promote`.
     pub fn make(&mut self, template: &str, settings: &[String]) {
+        self.make_edited(template, settings, &[]);
+    }
+
+    /// Like [`Site::make`], but applies `edits`, pairs of old and new text, to the generated
+    /// `module.toml` before it is pushed.
+    pub fn make_edited(&mut self, template: &str, settings: &[String], edits: &[(&str, &str)]) {
         let [first, second] = &self.nodes;
         let configs = [first, second].map(|node| node.host.dir.join("config"));
         configs.iter().for_each(|config| {
@@ -209,6 +215,12 @@ impl Site {
             .iter()
             .for_each(|setting| words.extend(["--set".to_owned(), setting.clone()]));
         self.nodes[0].operate(words);
+        let file = configs[0].join("modules").join(MODULE).join("module.toml");
+        for (old, new) in edits {
+            let text = fs::read_to_string(&file).expect("read module.toml");
+            assert!(text.contains(old), "module.toml does not contain `{old}`");
+            fs::write(&file, text.replace(old, new)).expect("write module.toml");
+        }
         self.nodes[0].operate(["config", "push"]);
         self.nodes[0].operate(["config", "check"]);
         self.nodes[0].operate(["promote", MODULE, "--accept", "first"]);

@@ -7,7 +7,7 @@ mod containers;
 mod firebird;
 mod generic;
 mod machines;
-mod mariadb;
+mod mysql;
 mod postgresql;
 mod rig;
 mod samba;

@@ -1,24 +1,30 @@
-//! Databases made from the ready modules, beneath real daemons: the primary host dies at a random moment under load, again and
-//! again; every acknowledged transaction is there, the database's own examination finds nothing, and a swap loses nothing either.
+//! Databases made from the module templates, under real daemons. The primary's host dies at a
+//! random moment under load, and the module is swapped under load. Afterwards every acknowledged
+//! transaction must be present, and the database's own checker must find nothing.
 //!
-//! Set up as the README tells a newcomer to: `init`, a module from its template, `config check`, the folder copied, `start`, `promote`.
+//! The cluster is set up with the commands that the README gives.
 //!
-//! One round here; `UNDERSTUDY_ROUNDS=10` by hand, where every third dies with a gigabyte that nobody flushed.
+//! The tests run one round. `UNDERSTUDY_ROUNDS=10` runs more, and in every third round the host
+//! dies just after a gigabyte was written.
 
+mod benchmark;
 mod failback;
+mod forced_stop;
 mod products;
 mod split;
 
-use products::{Shell, firebird, mariadb, postgresql};
+use benchmark::Benchmark;
+use products::{Shell, firebird, mariadb, mysql, postgresql};
 use std::io::Write;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tests::cluster::{MODULE, Setup, Site};
 use tests::engine::wait_for;
 use tests::hosts::Host;
 use tests::lab::{Lab, scenario};
+use tests::mysql::with_mysql;
 use tests::rng::{Rng, seed};
 use tests::sql::{COUNT, Clients, TABLE, must_hold};
 use tests::tree::Ignore;
@@ -29,6 +35,10 @@ const SOON: Duration = Duration::from_secs(240);
 /// For one question whether anybody serves: a connection to a host that is gone would wait longer.
 const GLANCE: Duration = Duration::from_secs(3);
 const CLIENTS: u32 = 4;
+const WITH_WITNESS: Setup = Setup {
+    witness: true,
+    ..Setup::USUAL
+};
 /// A client whose question had arrived when the host died would wait for two hours: nothing is left to be sent, so nobody tells
 /// it that its connection is over.
 const IMPATIENT: &str = "cd /proc/sys/net/ipv4; echo 1 > tcp_keepalive_time; echo 1 > tcp_keepalive_intvl; echo 5 > tcp_keepalive_probes";
@@ -61,6 +71,8 @@ struct Product {
     since: Option<&'static str>,
     /// What the module excludes.
     excluded: &'static [&'static str],
+    /// The standard benchmark that runs beside the clients in [`prove`].
+    benchmark: Option<&'static Benchmark>,
 }
 
 struct Proof<'a> {
@@ -72,17 +84,16 @@ struct Proof<'a> {
 impl Proof<'_> {
     /// The module serves on `a`, with an empty database.
     fn begin<'a>(lab: &std::sync::Arc<Lab>, product: &'a Product) -> Proof<'a> {
-        Proof::with(
-            lab,
-            product,
-            Setup {
-                witness: true,
-                ..Setup::default()
-            },
-        )
+        Proof::with(lab, product, WITH_WITNESS, &[])
     }
 
-    fn with<'a>(lab: &std::sync::Arc<Lab>, product: &'a Product, setup: Setup) -> Proof<'a> {
+    /// Like [`Proof::begin`], with another cluster and with `edits` to the generated `module.toml`.
+    fn with<'a>(
+        lab: &std::sync::Arc<Lab>,
+        product: &'a Product,
+        setup: Setup,
+        edits: &[(&str, &str)],
+    ) -> Proof<'a> {
         let dirs = (product.directories)(&lab.dir);
         let mut site = Site::for_template(lab, setup, dirs.clone(), Box::new(product.on_boot));
         for node in &site.nodes {
@@ -103,7 +114,7 @@ impl Proof<'_> {
         let address = site.address(101);
         let mut settings = vec![format!("address={address}/24"), "unit=none".to_owned()];
         settings.extend((product.settings)(&dirs));
-        site.make(product.template, &settings);
+        site.make_edited(product.template, &settings, edits);
         let proof = Proof {
             site,
             product,
@@ -194,23 +205,33 @@ impl Proof<'_> {
         outage
     }
 
-    /// The host of `leader` dies under load and comes back.
-    fn host_dies_and_returns(&mut self, leader: usize, heavy: bool, rng: &mut Rng) -> Duration {
+    /// Kills the host of `leader` under load and returns the length of the outage.
+    fn host_dies_under_load(&mut self, leader: usize, heavy: bool, rng: &mut Rng) -> Duration {
+        let benchmark = self.start_benchmark();
         let clients = self.clients(rng);
         let heavy = self.product.heavy.filter(|_| heavy);
         if let Some(heavy) = heavy {
             self.sql(heavy);
         }
+        self.wait_for_benchmark_commits();
         let outage = self.host_dies(leader, clients);
+        self.verify_benchmark(benchmark);
         eprintln!(
             "{}: served again after {:.2} s, heavy: {}",
             self.product.template,
             outage.as_secs_f64(),
             heavy.is_some()
         );
-        self.site.power_on(leader);
-        self.site.wait_roles(1 - leader);
         outage
+    }
+
+    /// Swaps the module away from `leader` under load.
+    fn swap_under_load(&self, leader: usize, rng: &mut Rng) {
+        let benchmark = self.start_benchmark();
+        let clients = self.clients(rng);
+        self.wait_for_benchmark_commits();
+        self.swap(leader, clients);
+        self.verify_benchmark(benchmark);
     }
 
     /// `leader` hands over while those clients work.
@@ -253,22 +274,39 @@ fn prove(name: &'static str, product: Product) {
         let mut proof = Proof::begin(lab, &product);
         let mut rng = Rng::new(seed(name));
         let mut leader = 0;
+        if let Some(benchmark) = product.benchmark {
+            (benchmark.prepare)(&proof.site.hub, proof.address);
+            // The host loss then hits a node that became primary by a swap.
+            proof.swap_under_load(leader, &mut rng);
+            leader = 1;
+        }
         let mut outages = Vec::new();
         for round in 0..rounds {
-            outages.push(proof.host_dies_and_returns(leader, round % 3 == 2, &mut rng));
+            outages.push(proof.host_dies_under_load(leader, round % 3 == 2, &mut rng));
+            proof.site.power_on(leader);
             leader = 1 - leader;
+            proof.site.wait_roles(leader);
         }
         outages.sort();
         eprintln!("{name}: served again after {outages:.2?}");
-        let clients = proof.clients(&mut rng);
-        proof.swap(leader, clients);
+        proof.swap_under_load(leader, &mut rng);
         proof.end(1 - leader);
     });
 }
 
 #[test]
-fn postgresql_loses_nothing() {
+fn postgresql_loses_nothing_under_pgbench() {
     prove("c-postgresql", postgresql());
+}
+
+#[test]
+fn mysql_loses_nothing_under_sysbench() {
+    with_mysql(|_| {
+        if testbed::run(Command::new("sysbench").arg("--version"), "").is_err() {
+            return testbed::skip("sysbench is not installed: run tests/setup");
+        }
+        prove("c-mysql", mysql());
+    });
 }
 
 #[test]

@@ -1,12 +1,14 @@
 //! The databases, and how each is made, used and examined from outside.
 
 use super::Product;
+use super::benchmark::{PGBENCH, SYSBENCH};
 use std::fs;
 use std::net::Ipv4Addr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use testbed::sql::{AS_POSTGRES, MARIADB, MARIADB_INSTALL, PSQL};
+use testbed::sql::{AS_POSTGRES, PSQL};
 use tests::hosts::Host;
+use tests::mysql::{Flavor, SOCKET};
 use tests::sql::postgresql_program;
 
 pub fn postgresql() -> Product {
@@ -87,6 +89,7 @@ pub fn postgresql() -> Product {
             "pg_serial/",
             "pg_snapshots/",
         ],
+        benchmark: Some(&PGBENCH),
     }
 }
 
@@ -95,68 +98,87 @@ pub fn mariadb() -> Product {
         template: "mariadb",
         user: "mysql",
         directories: |lab| vec![lab.join("db")],
-        on_boot: fresh_run,
-        settings: |dirs| {
-            let words = "--bind-address=0.0.0.0 --tmpdir=/run --innodb-buffer-pool-size=64M --innodb-log-file-size=256M --log-error=/run/error.log";
-            vec![
-                format!("data_directory={}", dirs[0].display()),
-                "socket=/run/mysqld.sock".to_owned(),
-                format!("options={words}"),
-            ]
-        },
-        initialise: |host, dirs| {
-            let place = format!("--datadir={}", dirs[0].display());
-            host.run(
-                ["env", "TMPDIR=/run", "mariadb-install-db"]
-                    .into_iter()
-                    .chain(MARIADB_INSTALL)
-                    .chain([place.as_str()]),
-            );
-            let grant = "FLUSH PRIVILEGES;\nCREATE DATABASE work;\nCREATE USER 'clients'@'%';\nGRANT ALL ON *.* TO 'clients'@'%';";
-            let words = format!(
-                "echo \"{grant}\" | mariadbd --no-defaults --user=mysql --bootstrap --tmpdir=/run {place} 2>&1"
-            );
-            host.run(["sh", "-c", &words]);
-        },
-        shell: |host, address| {
-            let mut shell = host.command("mariadb");
-            shell
-                .args(MARIADB)
-                .args(["--user=clients", "--connect-timeout=2"]);
-            shell
-                .arg(format!("--host={address}"))
-                .arg("work")
-                .stderr(Stdio::null());
-            shell
-        },
+        on_boot: |host| mysql_boot(Flavor::Mariadb, host),
+        settings: |dirs| mysql_settings(Flavor::Mariadb, dirs),
+        initialise: |host, dirs| Flavor::Mariadb.copy_initialised(host, &dirs[0]),
+        shell: |host, address| mysql_shell(Flavor::Mariadb, host, address),
         echo: |n| format!("SELECT {n};"),
         alive: "SELECT 1;",
         anew: "DROP TABLE IF EXISTS ledger;",
-        examine: |host, address| {
-            let words = [
-                "mariadb-check",
-                "--no-defaults",
-                "--user=clients",
-                "--extended",
-                "--all-databases",
-            ];
-            let told = host.run(
-                words
-                    .into_iter()
-                    .map(str::to_owned)
-                    .chain([format!("--host={address}")]),
-            );
-            assert!(
-                told.lines().all(|line| line.trim_end().ends_with("OK")),
-                "{told}"
-            );
-        },
+        examine: |host, address| mysql_examine(Flavor::Mariadb, host, address),
         heavy: Some(
             "DROP TABLE IF EXISTS heavy; CREATE TABLE heavy ENGINE=InnoDB AS SELECT seq, REPEAT(MD5(seq), 32) AS filler FROM seq_1_to_1000000;",
         ),
         since: None,
         excluded: &["mysqld.pid", "ibtmp1", "#innodb_temp/"],
+        benchmark: None,
     }
+}
+
+/// Use only inside [`tests::mysql::with_mysql`].
+pub fn mysql() -> Product {
+    Product {
+        template: "mysql",
+        on_boot: |host| mysql_boot(Flavor::Mysql, host),
+        settings: |dirs| mysql_settings(Flavor::Mysql, dirs),
+        initialise: |host, dirs| Flavor::Mysql.copy_initialised(host, &dirs[0]),
+        shell: |host, address| mysql_shell(Flavor::Mysql, host, address),
+        examine: |host, address| mysql_examine(Flavor::Mysql, host, address),
+        heavy: Some(
+            "DROP TABLE IF EXISTS heavy; CREATE TABLE heavy AS \
+             WITH RECURSIVE seq (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM seq WHERE n < 1000) \
+             SELECT REPEAT(SHA2(a.n * 1000 + b.n, 256), 16) AS filler FROM seq a, seq b;",
+        ),
+        benchmark: Some(&SYSBENCH),
+        ..mariadb()
+    }
+}
+
+fn mysql_boot(flavor: Flavor, host: &Host) {
+    fresh_run(host);
+    flavor.install(host);
+}
+
+fn mysql_settings(flavor: Flavor, dirs: &[PathBuf]) -> Vec<String> {
+    let options = flavor.options().join(" ");
+    let more = std::env::var("UNDERSTUDY_OPTIONS").unwrap_or_default();
+    let mut settings = vec![
+        format!("data_directory={}", dirs[0].display()),
+        format!("socket={SOCKET}"),
+        format!("options={options} --bind-address=0.0.0.0 --log-error=/run/error.log {more}"),
+    ];
+    if flavor == Flavor::Mysql {
+        // The machine's own option files may be MariaDB's.
+        settings.push("config_file=/dev/null".to_owned());
+        settings.push(format!("program_directory={}", flavor.server_dir()));
+    }
+    settings
+}
+
+fn mysql_shell(flavor: Flavor, host: &Host, address: Ipv4Addr) -> Command {
+    let mut shell = flavor.shell(host);
+    shell
+        .args(["--user=clients", "--connect-timeout=2"])
+        .arg(format!("--host={address}"))
+        .arg("work")
+        .stderr(Stdio::null());
+    shell
+}
+
+/// Asserts that the server is of the right flavor and that `CHECK TABLE` accepts every table.
+fn mysql_examine(flavor: Flavor, host: &Host, address: Ipv4Addr) {
+    let version = testbed::run(&mut mysql_shell(flavor, host, address), "SELECT VERSION();");
+    flavor.assert_version(&version.expect("query the server's version"));
+    let report = host.run([
+        &flavor.table_checker().display().to_string(),
+        "--no-defaults",
+        "--user=clients",
+        "--extended",
+        "--all-databases",
+        &format!("--host={address}"),
+    ]);
+    let is_clean = report.lines().all(|line| line.trim_end().ends_with("OK"));
+    assert!(is_clean && report.contains("work.ledger"), "{report}");
 }
 
 /// Its two directories, that of the databases and that of the users, are one module.
@@ -214,6 +236,7 @@ pub fn firebird() -> Product {
         heavy: None,
         since: None,
         excluded: &[],
+        benchmark: None,
     }
 }
 

@@ -18,7 +18,7 @@ const LIMIT: Duration = Duration::from_secs(300);
 fn lost_transactions_can_be_read_from_a_server_of_their_own() {
     scenario("c-split-pg", LIMIT, |lab| {
         let product = postgresql();
-        let proof = Proof::with(lab, &product, Setup::default());
+        let proof = Proof::with(lab, &product, Setup::default(), &[]);
         let site = &proof.site;
         proof.sql("CREATE TABLE orders(place text, n int); INSERT INTO orders SELECT 'common', n FROM generate_series(1, 5000) n;");
         site.cut_between(0, true);

@@ -1,0 +1,50 @@
+//! A MySQL server hangs under load. The template's check detects it, the clean stop times out, the
+//! forced stop kills the server, and it recovers on the same node with every acknowledged row.
+
+use super::products::mysql;
+use super::{Proof, ROUND, WITH_WITNESS};
+use rustix::process::Signal;
+use tests::cluster::MODULE;
+use tests::hosts::kill;
+use tests::lab::scenario;
+use tests::mysql::with_mysql;
+use tests::rng::{Rng, seed};
+
+const NAME: &str = "c-mysql-hung";
+/// The template waits two minutes for a clean stop. A clean stop that is merely slow may be forced
+/// as well, which does not affect this test.
+const SHORTER_WAITS: [(&str, &str); 2] = [
+    (r#"stop_timeout = "2m""#, r#"stop_timeout = "3s""#),
+    ("fall = 2", "fall = 1"),
+];
+
+#[test]
+fn hung_mysql_is_detected_forced_to_stop_and_restarted() {
+    with_mysql(|flavor| {
+        scenario(NAME, ROUND, move |lab| {
+            let product = mysql();
+            let proof = Proof::with(lab, &product, WITH_WITNESS, &SHORTER_WAITS);
+            let primary = &proof.site.nodes[0];
+            let find_server = || {
+                let mut processes = primary.host.processes().into_iter();
+                let server = processes.find(|(_, line)| line.starts_with(&flavor.server()));
+                server.expect("the server runs on the first node").0
+            };
+            let clients = proof.clients(&mut Rng::new(seed(NAME)));
+            let hung = find_server();
+            // A stopped process handles no SIGTERM, so only the forced stop can end it.
+            kill(hung, Signal::STOP);
+            let acknowledged = clients.after_loss();
+            proof.until_served();
+            proof.site.wait_roles(0);
+            assert_ne!(find_server(), hung);
+            let log = primary.operate(["log", MODULE]);
+            for expected in ["MySQL did not answer 'SELECT 1'", "forcing MySQL to end"] {
+                assert!(log.contains(expected), "`{expected}` is missing:\n{log}");
+            }
+            proof.must_hold(&acknowledged);
+            (product.examine)(&proof.site.hub, proof.address);
+            proof.end(0);
+        });
+    });
+}

@@ -1,0 +1,145 @@
+//! MySQL and MariaDB on the bare mount: the primary's host dies under load, and a server started on
+//! the secondary's directory has every acknowledged transaction. The same steps on a plain
+//! directory are the control.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Child, Stdio};
+use std::time::Duration;
+use tests::engine::wait_for;
+use tests::hosts::{Host, kill};
+use tests::lab::scenario;
+use tests::mysql::{Flavor, SOCKET, with_mysql};
+use tests::pair::Pair;
+use tests::sql::{COUNT, Clients, TABLE, must_hold};
+
+const LIMIT: Duration = Duration::from_secs(240);
+const START: Duration = Duration::from_secs(90);
+
+struct Database<'a> {
+    flavor: Flavor,
+    host: &'a Host,
+    data: &'a Path,
+}
+
+impl<'a> Database<'a> {
+    fn new(flavor: Flavor, host: &'a Host, data: &'a Path) -> Database<'a> {
+        host.run(["mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", "/run"]);
+        host.run(["install", "-d", "-o", "mysql", "/run/mysqld"]);
+        flavor.install(host);
+        Database { flavor, host, data }
+    }
+
+    fn start(&self) -> Child {
+        let log =
+            fs::File::create(self.host.dir.with_extension("server.log")).expect("create the log");
+        let mut server = self
+            .host
+            .command(self.flavor.server())
+            .args([
+                "--no-defaults",
+                "--user=mysql",
+                "--skip-networking",
+                "--innodb-flush-log-at-trx-commit=1",
+                "--innodb-flush-method=O_DIRECT",
+                "--pid-file=/run/mysqld/mysqld.pid",
+            ])
+            .args(self.flavor.options())
+            .arg(format!("--datadir={}", self.data.display()))
+            .arg(format!("--socket={SOCKET}"))
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(log)
+            .spawn()
+            .expect("run the server");
+        let version = wait_for(START, || {
+            let status = server.try_wait().expect("poll the server");
+            assert_eq!(status, None, "the server exited during start-up");
+            self.flavor.query(self.host, "SELECT VERSION();").ok()
+        });
+        self.flavor
+            .assert_version(&version.expect("the server did not start"));
+        server
+    }
+
+    fn sql(&self, statements: &str) -> String {
+        self.flavor
+            .query(self.host, statements)
+            .unwrap_or_else(|err| panic!("{statements}: {err}"))
+    }
+
+    /// Runs clients, kills the host, and returns each client's last acknowledged row.
+    fn crash_under_load(&self) -> Vec<u32> {
+        let mut server = self.start();
+        self.sql(&format!("USE work; {TABLE}"));
+        let shell = || {
+            let mut shell = self.flavor.shell(self.host);
+            shell.args(["--user=root", "--socket", SOCKET, "work"]);
+            shell
+        };
+        let clients = Clients::start(4, shell, |n| format!("SELECT {n};"));
+        clients.wait_acknowledged(1500, Duration::from_secs(90));
+        kill(self.host.first_process(), rustix::process::Signal::KILL);
+        let acknowledged = clients.after_crash();
+        let _ = server.wait();
+        acknowledged
+    }
+
+    /// Recovers the database, then checks the acknowledged rows, the table and its page checksums.
+    fn recover_and_verify(&self, acknowledged: &[u32]) {
+        let mut server = self.start();
+        must_hold(&self.sql(&format!("USE work; {COUNT}")), acknowledged);
+        let table = self.sql("CHECK TABLE work.ledger EXTENDED;");
+        assert!(table.ends_with("OK"), "{table}");
+        self.sql("SHUTDOWN;");
+        let _ = server.wait();
+        let file = self.data.join("work/ledger.ibd");
+        self.host.run([self.flavor.page_checker(), file]);
+    }
+}
+
+fn survive_host_loss(flavor: Flavor) {
+    scenario(flavor.template(), LIMIT, move |lab| {
+        let mut pair = Pair::in_sync(lab);
+        let database = Database::new(flavor, &pair.a, &pair.dir_a);
+        // Not from the cache: initialising through the mount is part of the test.
+        flavor.initialise(&pair.a, &pair.dir_a);
+        let acknowledged = database.crash_under_load();
+        pair.secondary().wait_state("WAIT", "uptodate");
+        pair.secondary.take().expect("runs").stop();
+        Database::new(flavor, &pair.b, &pair.dir_b).recover_and_verify(&acknowledged);
+    });
+}
+
+fn recover_on_plain_directory(flavor: Flavor) {
+    let name = format!("{}-plain", flavor.template());
+    scenario(&name, LIMIT, move |lab| {
+        let (a, b) = (lab.host("a"), lab.host("b"));
+        let dir = a.dir.join("data");
+        fs::create_dir(&dir).expect("create the data directory");
+        let database = Database::new(flavor, &a, &dir);
+        flavor.copy_initialised(&a, &dir);
+        let acknowledged = database.crash_under_load();
+        Database::new(flavor, &b, &dir).recover_and_verify(&acknowledged);
+    });
+}
+
+#[test]
+fn mariadb_survives_its_host() {
+    survive_host_loss(Flavor::Mariadb);
+}
+
+#[test]
+fn mysql_survives_its_host() {
+    with_mysql(survive_host_loss);
+}
+
+#[test]
+fn mariadb_recovers_on_a_plain_directory() {
+    recover_on_plain_directory(Flavor::Mariadb);
+}
+
+#[test]
+fn mysql_recovers_on_a_plain_directory() {
+    with_mysql(recover_on_plain_directory);
+}
