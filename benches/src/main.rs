@@ -3,6 +3,7 @@
 mod echo;
 mod hosts;
 mod loads;
+mod mysql;
 mod options;
 mod postgres;
 mod process;

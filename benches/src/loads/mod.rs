@@ -8,6 +8,7 @@ mod pgbench;
 mod resources;
 mod resync;
 mod resync_first;
+mod sysbench;
 mod tree;
 mod verify;
 
@@ -63,6 +64,7 @@ pub fn all() -> Vec<(&'static str, Box<dyn Load>)> {
         ("read", Box::new(io::Read)),
         ("tree", Box::new(tree::Tree::default())),
         ("pgbench", Box::new(pgbench::Pgbench::default())),
+        ("sysbench", Box::new(sysbench::Sysbench::default())),
         ("recovery", Box::new(pgbench::Recovery::default())),
         ("rtt", Box::new(io::Rtt::default())),
         ("rtt-pgbench", Box::new(pgbench::Pgbench::over_distance())),

@@ -1,0 +1,314 @@
+//! MySQL servers for the `sysbench` benchmark. In the `peer` column the server has a
+//! semisynchronous replica on host B; in every other column it runs alone in that column's directory.
+
+use crate::hosts::{Host, run};
+use crate::options::Column;
+use crate::process::{Server, Signal};
+use crate::rig::Rig;
+use ::tests::mysql::{Installation, MYSQL_MISSING};
+use anyhow::{Context, Result, ensure};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+const PORT: u16 = 3306;
+const CLIENTS: u64 = 4;
+/// Limit for a server's start, for a replica to connect or catch up, and for background flushing.
+const TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Options of every server, including the replica. The servers run as root because the installation
+/// may be below a directory that other users cannot traverse.
+const OPTIONS: [&str; 11] = [
+    "--no-defaults",
+    "--user=root",
+    "--innodb-flush-log-at-trx-commit=1",
+    "--innodb-doublewrite=ON",
+    "--sync-binlog=1",
+    "--binlog-format=ROW",
+    "--innodb-buffer-pool-size=256M",
+    "--innodb-redo-log-capacity=128M",
+    "--performance-schema=OFF",
+    "--skip-name-resolve",
+    "--loose-mysqlx=OFF",
+];
+const BINLOG: &str = "--log-bin=binlog";
+const NO_NETWORK: &str = "--skip-networking";
+const SOURCE_OPTIONS: [&str; 4] = [
+    BINLOG,
+    "--server-id=1",
+    "--plugin-load-add=semisync_source.so",
+    "--rpl-semi-sync-source-enabled=ON",
+];
+const REPLICA_OPTIONS: [&str; 5] = [
+    BINLOG,
+    NO_NETWORK,
+    "--server-id=2",
+    "--plugin-load-add=semisync_replica.so",
+    "--rpl-semi-sync-replica-enabled=ON",
+];
+
+/// The running database of one column.
+pub struct Database {
+    /// Declared first, so that it stops before its source.
+    replica: Option<Instance>,
+    source: Instance,
+}
+
+impl Database {
+    /// Starts a server on a copy of the loaded tables in the directory of `column`.
+    pub fn start(rig: &Rig, column: Column) -> Result<Database> {
+        let seed = rig.path("mysql-seed");
+        if !seed.exists() {
+            create_seed(rig, &seed)?;
+        }
+        let start_copy = |host: &Host, name: &str, parent: PathBuf, options: &[&str]| {
+            let data = parent.join("mysql");
+            run(Command::new("cp")
+                .args(["--archive", "--sparse=never", "--reflink=never"])
+                .args([&seed, &data]))?;
+            Instance::start(rig, host, name, &data, options)
+        };
+        let (a, b) = (&rig.hosts().a, &rig.hosts().b);
+        if column != Column::Peer {
+            return Ok(Database {
+                replica: None,
+                source: start_copy(a, column.name(), rig.dir(column), &[BINLOG, NO_NETWORK])?,
+            });
+        }
+        let source = start_copy(a, column.name(), rig.dir(column), &SOURCE_OPTIONS)?;
+        let replica = start_copy(b, "replica", rig.path("peer-b"), &REPLICA_OPTIONS)?;
+        // Both copies are equal and the seed has no binary log, so no start position is needed.
+        replica.sql(&format!(
+            "CHANGE REPLICATION SOURCE TO SOURCE_HOST = '{}', SOURCE_PORT = {PORT}, \
+             SOURCE_USER = 'replica'; START REPLICA;",
+            a.at(PORT).ip()
+        ))?;
+        wait_until("the replica to connect semisynchronously", || {
+            Ok(source.status("Rpl_semi_sync_source_clients")? == "1")
+        })?;
+        Ok(Database {
+            replica: Some(replica),
+            source,
+        })
+    }
+
+    /// Reads all tables into the buffer pools and runs the load briefly.
+    pub fn warm_up(&mut self) -> Result<()> {
+        for instance in self.instances() {
+            run(instance.sysbench().arg("prewarm"))?;
+        }
+        self.measure(1).map(drop)
+    }
+
+    /// Runs the load for `seconds` and returns transactions per second. Returns only when the
+    /// servers are idle again, so that their background work does not slow the next column.
+    ///
+    /// # Errors
+    /// If a server has exited, or if any commit did not wait for the replica.
+    pub fn measure(&mut self, seconds: u64) -> Result<f64> {
+        let acks_before = self.semisync_acks()?;
+        let output = run(self
+            .source
+            .sysbench()
+            .args([&format!("--time={seconds}"), "run"]))?;
+        let (transactions, tps) = parse_transactions(&output)
+            .with_context(|| format!("cannot parse the output of sysbench: {output}"))?;
+        if let Some((before, after)) = acks_before.zip(self.semisync_acks()?) {
+            // One acknowledgement covers a commit group, which has at most one commit per client.
+            let acks = after - before;
+            ensure!(
+                acks * CLIENTS >= transactions,
+                "the replica acknowledged only {acks} commit groups for {transactions} transactions"
+            );
+        }
+        self.wait_for_replica()?;
+        self.flush_dirty_pages()?;
+        for instance in self.replica.iter_mut().chain([&mut self.source]) {
+            instance.server.check()?;
+        }
+        Ok(tps)
+    }
+
+    fn instances(&self) -> impl Iterator<Item = &Instance> {
+        self.replica.iter().chain([&self.source])
+    }
+
+    /// InnoDB has no checkpoint statement, but it flushes at once if no dirty pages are allowed.
+    fn flush_dirty_pages(&self) -> Result<()> {
+        for instance in self.instances() {
+            instance.sql(
+                "SET GLOBAL innodb_max_dirty_pages_pct_lwm = 0; \
+                 SET GLOBAL innodb_max_dirty_pages_pct = 0;",
+            )?;
+        }
+        for instance in self.instances() {
+            wait_until("InnoDB to flush its dirty pages", || {
+                Ok(instance.status("Innodb_buffer_pool_pages_dirty")? == "0")
+            })?;
+            instance.sql(
+                "SET GLOBAL innodb_max_dirty_pages_pct = DEFAULT; \
+                 SET GLOBAL innodb_max_dirty_pages_pct_lwm = DEFAULT;",
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Returns the number of commit groups that the replica has acknowledged, or `None` if there is
+    /// no replica. Fails if replication is asynchronous or has ever fallen back to it.
+    fn semisync_acks(&self) -> Result<Option<u64>> {
+        if self.replica.is_none() {
+            return Ok(None);
+        }
+        let expected = [
+            ("Rpl_semi_sync_source_status", "ON"),
+            ("Rpl_semi_sync_source_clients", "1"),
+            ("Rpl_semi_sync_source_no_times", "0"),
+            ("Rpl_semi_sync_source_no_tx", "0"),
+        ];
+        for (name, expected) in expected {
+            let value = self.source.status(name)?;
+            ensure!(
+                value == expected,
+                "replication was not always semisynchronous: {name} is {value}, not {expected}"
+            );
+        }
+        let acks = self.source.status("Rpl_semi_sync_source_yes_tx")?;
+        Ok(Some(acks.parse()?))
+    }
+
+    /// Waits until the replica, if there is one, has applied everything that it has received.
+    fn wait_for_replica(&self) -> Result<()> {
+        let Some(replica) = &self.replica else {
+            return Ok(());
+        };
+        let status = self.source.sql("SHOW BINARY LOG STATUS;")?;
+        let mut fields = status.split_whitespace();
+        let (file, position) = (fields.next().zip(fields.next()))
+            .with_context(|| format!("cannot parse the binary log status: {status}"))?;
+        let result = replica.sql(&format!(
+            "SELECT SOURCE_POS_WAIT('{file}', {position}, {});",
+            TIMEOUT.as_secs()
+        ))?;
+        // The result is -1 after a timeout, and NULL if the applier has stopped.
+        ensure!(
+            result.parse::<u64>().is_ok(),
+            "the replica did not reach {file}:{position}: SOURCE_POS_WAIT returned {result}"
+        );
+        Ok(())
+    }
+}
+
+/// One `mysqld` process, which is shut down when this value is dropped.
+struct Instance {
+    server: Server,
+    socket: PathBuf,
+}
+
+impl Instance {
+    fn start(rig: &Rig, host: &Host, name: &str, data: &Path, more: &[&str]) -> Result<Instance> {
+        let name = format!("mysqld-{name}");
+        let socket = rig.path(&format!("{name}.sock"));
+        let mut command = mysqld(data)?;
+        command
+            .arg(format!("--socket={}", socket.display()))
+            .args(more);
+        let log = rig.log(&name);
+        let server = host.inside(|| Server::start(&name, &mut command, log, Signal::TERM))?;
+        server.wait_for("`ready for connections`", TIMEOUT, |line| {
+            line.contains("mysqld: ready for connections")
+        })?;
+        Ok(Instance { server, socket })
+    }
+
+    fn sql(&self, statements: &str) -> Result<String> {
+        let mut shell = Command::new(installation()?.program("mysql"));
+        shell
+            .args(testbed::sql::MARIADB)
+            .args(["--user=root", "--socket"])
+            .arg(&self.socket);
+        Ok(testbed::run(&mut shell, statements)?.trim().to_owned())
+    }
+
+    /// Returns the value of a global status variable.
+    fn status(&self, name: &str) -> Result<String> {
+        let row = self.sql(&format!("SHOW GLOBAL STATUS LIKE '{name}';"))?;
+        let (_, value) = row
+            .split_once('\t')
+            .with_context(|| format!("the server has no status variable {name}"))?;
+        Ok(value.to_owned())
+    }
+
+    /// Returns a sysbench command line that lacks only the action.
+    fn sysbench(&self) -> Command {
+        let mut command = Command::new("sysbench");
+        command
+            .args(["oltp_write_only", "--db-driver=mysql", "--mysql-user=root"])
+            .args(["--tables=4", "--table-size=10000"])
+            .arg(format!("--threads={CLIENTS}"))
+            .arg(format!("--mysql-socket={}", self.socket.display()));
+        command
+    }
+}
+
+/// Creates the data directory that every server starts from, with sysbench's tables loaded.
+fn create_seed(rig: &Rig, data: &Path) -> Result<()> {
+    run(mysqld(data)?.args(["--initialize-insecure", "--skip-log-bin"]))?;
+    let options = ["--skip-log-bin", NO_NETWORK];
+    let instance = Instance::start(rig, &rig.hosts().a, "seed", data, &options)?;
+    instance.sql(
+        "CREATE DATABASE sbtest; CREATE USER replica; GRANT REPLICATION SLAVE ON *.* TO replica;",
+    )?;
+    run(instance.sysbench().arg("prepare"))?;
+    drop(instance);
+    // Each copy must generate its own server UUID.
+    Ok(fs::remove_file(data.join("auto.cnf"))?)
+}
+
+fn installation() -> Result<&'static Installation> {
+    Installation::find().context(MYSQL_MISSING)
+}
+
+fn mysqld(data: &Path) -> Result<Command> {
+    let mut command = Command::new(installation()?.server());
+    command
+        .args(OPTIONS)
+        .arg(format!("--datadir={}", data.display()));
+    Ok(command)
+}
+
+/// Polls `is_done`, because MySQL offers no notification for these conditions.
+fn wait_until(event: &str, is_done: impl Fn() -> Result<bool>) -> Result<()> {
+    let deadline = Instant::now() + TIMEOUT;
+    while !is_done()? {
+        ensure!(
+            Instant::now() < deadline,
+            "timed out after {TIMEOUT:?} waiting for {event}"
+        );
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// Returns the number of transactions and their rate per second from sysbench's report.
+fn parse_transactions(output: &str) -> Option<(u64, f64)> {
+    let line = output
+        .lines()
+        .find_map(|line| line.trim().strip_prefix("transactions:"))?;
+    let mut words = line.split_whitespace();
+    let count = words.next()?.parse().ok()?;
+    Some((count, words.next()?.strip_prefix('(')?.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_transactions;
+
+    #[test]
+    fn parses_the_sysbench_report() {
+        let output = "    transactions:      5123   (1279.91 per sec.)\n\
+                      queries:           30738  (7679.46 per sec.)\n";
+        assert_eq!(parse_transactions(output), Some((5123, 1279.91)));
+        assert_eq!(parse_transactions("FATAL: error 2002"), None);
+    }
+}
