@@ -11,18 +11,18 @@
 //!
 //! Marks come before the change, as always: a secondary that is lost in the middle gets the rest by its next resync.
 
-use super::meta::{self, Found, bytes, describe};
+use super::meta::{Found, bytes};
+use super::read_directory;
+use super::staging::staging_name;
 use super::volume::{Done, Volume};
-use super::{read_directory, read_xattrs};
 use crate::activity_log::{Aspect, MarkKey};
-use crate::id::{ObjectId, Seq, Stamp};
-use crate::limits::{CROSSING_BYTES, FUSE_MAX_WRITE};
-use crate::objects::{Kind, OpenObject, credentials, flags, mtime};
-use crate::op::{self, Bytes, Flags, Name, Op, Rename, Xattr, kind};
-use crate::sys::{self, Sys, cstr, next_data, next_hole, read_fully};
+use crate::id::{ObjectId, Seq};
+use crate::limits::CROSSING_BYTES;
+use crate::objects::{Kind, OpenObject, credentials};
+use crate::op::{Name, Op, Rename, kind};
+use crate::sys::{Sys, cstr};
 use rustix::fd::AsFd;
-use rustix::fs::{AtFlags, Stat};
-use std::cell::Cell;
+use rustix::fs::AtFlags;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -48,10 +48,6 @@ pub(super) struct Crossing {
 
 fn is_file((_, stat): &Found) -> bool {
     Kind::of(stat.st_mode) != Kind::Directory
-}
-
-fn quiet() -> Done {
-    Box::new(|_| ())
 }
 
 impl Volume {
@@ -317,7 +313,7 @@ impl Volume {
     }
 
     /// The secondary is let go: what waits now is acknowledged when that is recorded.
-    fn leave_to_resync(&self, ended: Done) -> Seq {
+    pub(super) fn leave_to_resync(&self, ended: Done) -> Seq {
         if let Some(sink) = &self.sink {
             sink.part(LET_GO, "excluded_renamed");
         }
@@ -355,149 +351,29 @@ impl Volume {
         }
     }
 
-    /// A file has a name that is not excluded, and had none: `at`, whatever had that name.
+    /// Replicates the name `at`, which is not excluded, of a file that comes from an excluded name.
+    /// Any file that had the name is replaced.
     pub(super) fn arrive(&self, found: &Found, at: &Name, ended: Done) -> Seq {
         let id = found.0;
-        let new = self.objects.table.is_local(id);
+        let is_new = self.objects.table.is_local(id);
         self.now_inside(id);
-        let waiting = Name {
-            parent: ObjectId::NAMELESS,
-            name: Bytes::from(format!("{:016x}", id.0)),
-            parent_mtime: Stamp::default(),
-        };
-        let Ok(stat) = self.objects.stat(id) else {
-            return self.leave_to_resync(ended);
-        };
-        if new && let Err(why) = self.carry(id, &stat, &waiting) {
-            tracing::warn!(%id, %why, "a file that is no longer excluded cannot be read: it is left to a resync");
-            return self.leave_to_resync(ended);
+        if is_new {
+            return self.send_new(id, at, ended);
         }
-        if !new {
-            self.send(false, quiet(), |sync| {
-                sync.is_none()
-                    .then(|| Op::new(kind::LINK, id).body(&waiting))
-            });
-        }
-        let body = Rename {
-            from: waiting,
-            to: Name {
-                parent: at.parent,
-                name: at.name.clone(),
-                parent_mtime: at.parent_mtime,
-            },
-            flags: 0,
-        };
-        self.send(false, ended, |sync| {
-            let Some(epoch) = sync else {
-                return Some(Op::new(kind::RENAME, id).body(&body));
-            };
-            if new {
-                self.unknown_from_here(id, epoch);
-            }
-            self.place(
-                epoch,
-                id,
-                at.parent,
-                OsStr::from_bytes(&at.name),
-                &stat,
-                at.parent_mtime,
-            )
-        })
+        self.send_if_in_sync(&|| Op::new(kind::LINK, id).body(&staging_name(id)));
+        self.name_staged((id, &found.1), at, false, ended)
     }
 
-    /// Makes the file without a name on the secondary of a mirror. The caller holds its lock.
-    fn carry(&self, id: ObjectId, stat: &Stat, waiting: &Name) -> Sys<()> {
-        let mirrored = Cell::new(false);
-        let target = if Kind::of(stat.st_mode) == Kind::Symlink {
-            Some(self.readlink(id)?)
-        } else {
-            None
-        };
-        let target = target.as_deref().map(OsStr::from_bytes);
-        let create = describe(
-            waiting.parent,
-            OsStr::from_bytes(&waiting.name),
-            stat,
-            (stat.st_mode, 0),
-            target,
-            waiting.parent_mtime,
-        );
-        self.send(false, quiet(), |sync| {
-            mirrored.set(sync.is_none());
-            sync.is_none()
-                .then(|| Op::new(kind::CREATE, id).mtime(mtime(stat)).body(&create))
-        });
-        if !mirrored.get() {
-            return Ok(());
-        }
-        let tell = |op: &dyn Fn() -> Op<'static>| {
-            self.send(false, quiet(), |sync| sync.is_none().then(op))
-        };
-        let file = Kind::of(stat.st_mode) == Kind::File;
-        let live = if file {
-            self.objects.live(id)?
-        } else {
-            self.objects.any_fd(id)?
-        };
-        if file {
-            self.carry_content(id, &live, stat.st_size as u64)?;
-        }
-        for (name, value) in read_xattrs(live.as_fd())? {
-            let body = Xattr {
-                name,
-                mode: stat.st_mode & 0o7777,
-            };
-            let op = |sync: Option<u32>| {
-                sync.is_none().then(|| Op {
-                    payload: &value,
-                    ..Op::new(kind::SETXATTR, id).mtime(mtime(stat)).body(&body)
-                })
-            };
-            self.send_data(false, quiet(), &op);
-        }
-        if file {
-            tell(&|| {
-                meta::attr_op(
-                    id,
-                    stat,
-                    op::ATTR_SIZE | op::ATTR_OWNER_MODE | op::ATTR_MTIME,
-                )
-            });
-            if flags::get(&live).is_some_and(|flags| flags != 0) {
-                let mut data = vec![0; 8];
-                sys::inode_flags(live.as_fd(), sys::GET_FLAGS, &mut data)?;
-                let body = Flags {
-                    call: sys::SET_FLAGS,
-                    data: Bytes::from(data),
-                };
-                tell(&|| Op::new(kind::FLAGS, id).body(&body));
+    /// Sends an object that the secondary does not have and names it `at`. The caller holds the
+    /// locks of the object and the directory.
+    pub(super) fn send_new(&self, id: ObjectId, at: &Name, ended: Done) -> Seq {
+        match self.stage(id).and_then(|()| self.objects.stat(id)) {
+            Ok(stat) => self.name_staged((id, &stat), at, true, ended),
+            Err(err) => {
+                tracing::warn!(%id, %err, "failed to read a file for replication; a resync will send it");
+                self.leave_to_resync(ended)
             }
         }
-        Ok(())
-    }
-
-    fn carry_content(&self, id: ObjectId, live: &OpenObject, size: u64) -> Sys<()> {
-        let mut buffer = vec![0; FUSE_MAX_WRITE.min(size as usize)];
-        let mut at = 0;
-        while let Some(data) = next_data(live, at)?.filter(|data| *data < size) {
-            let end = next_hole(live, data)?
-                .min(size)
-                .min(data + buffer.len() as u64);
-            let got = read_fully(live.as_fd(), data, &mut buffer[..(end - data) as usize])?;
-            if got == 0 {
-                break;
-            }
-            let op = |sync: Option<u32>| {
-                sync.is_none().then(|| Op {
-                    offset: data,
-                    payload: &buffer[..got],
-                    ..Op::new(kind::WRITE, id)
-                })
-            };
-            self.send_data(false, quiet(), &op);
-            at = data + got as u64;
-        }
-        Ok(())
     }
 
     /// A file has lost a name that was not excluded, and has others.

@@ -217,6 +217,11 @@ impl Volume {
             return done(Err(why));
         }
         let stays = self.stays(id);
+        if stays {
+            self.objects
+                .table
+                .change(id, |entry| entry.flushed_locally = true);
+        }
         let (here, there) = both(Box::new(done));
         self.send(stays, there, |sync| {
             let flags = op::STABLE | if data_only { op::VARIANT } else { 0 };
@@ -377,7 +382,7 @@ pub(crate) fn flush(live: &OpenObject, data_only: bool) -> Sys<()> {
 }
 
 /// Splits an end into two halves: the request ends when both have ended, with the first error.
-fn both(done: Done) -> (Done, Done) {
+pub(super) fn both(done: Done) -> (Done, Done) {
     struct Halves {
         done: Option<Done>,
         error: Option<Errno>,

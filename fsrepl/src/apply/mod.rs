@@ -9,6 +9,8 @@ mod meta;
 mod names;
 pub mod remote;
 mod scope;
+mod staging;
+mod tmpfile;
 mod volume;
 
 pub use crate::objects::{HIDDEN, credentials};

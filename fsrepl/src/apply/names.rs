@@ -181,7 +181,9 @@ impl Volume {
         let dir = self.objects.live(new.parent)?;
         let path = cstr(new.name)?;
         tracked.entries(new.parent)?;
-        let fd = self.objects.with_room(|| make_as(who, &dir, &path, new))?;
+        let fd = self
+            .objects
+            .with_room(|| make_as(who, &dir, new, || make(&dir, &path, new)))?;
         dir.changed();
         let ((id, stat), local) = self.enter_new((new.parent, new.name), &dir, &fd)?;
         if Kind::of(stat.st_mode) == Kind::File {
@@ -208,7 +210,7 @@ impl Volume {
         Ok(((id, stat), local))
     }
 
-    /// Makes another name for a file.
+    /// Creates a hard link. The first link of an unnamed file blocks while its content is sent.
     pub fn link(
         &self,
         id: ObjectId,
@@ -218,6 +220,9 @@ impl Volume {
     ) {
         if Self::hidden(parent, name) {
             return done(Err(Errno::PERM));
+        }
+        if self.objects.is_orphan(id) {
+            return self.link_tmpfile(id, (parent, name), done);
         }
         let held = self.objects.locks.many(&[id, parent]);
         let tracked = self.track();
@@ -240,16 +245,12 @@ impl Volume {
                 let seq = if !outside && self.objects.table.is_local(id) {
                     self.link_inside(&(id, stat), &name_there, ended)
                 } else {
-                    self.send(
-                        outside || self.objects.is_orphan(id),
-                        ended,
-                        |sync| match sync {
-                            Some(epoch) => {
-                                self.place(epoch, id, parent, name, &stat, name_there.parent_mtime)
-                            }
-                            None => Some(Op::new(kind::LINK, id).body(&name_there)),
-                        },
-                    )
+                    self.send(outside, ended, |sync| match sync {
+                        Some(epoch) => {
+                            self.place(epoch, id, parent, name, &stat, name_there.parent_mtime)
+                        }
+                        None => Some(Op::new(kind::LINK, id).body(&name_there)),
+                    })
                 };
                 tracked.finish(seq.max(time));
             }
@@ -725,27 +726,33 @@ pub(super) fn open_path(dir: &OpenObject, path: &CStr) -> Sys<OwnedFd> {
     )
 }
 
-/// Creates as the caller. The kernel has already allowed the request, so a refusal here can only come from
-/// rights that the request does not carry: first the supplementary groups, then the caller's capabilities.
-fn make_as(who: Caller, dir: &OpenObject, path: &CStr, new: &New<'_>) -> Sys<OwnedFd> {
+/// Runs `make`, which creates an inode in `dir`, as the caller. The kernel has already authorised
+/// the request, so a refusal can only come from credentials that the request does not carry. It is
+/// retried with the caller's supplementary groups, and then as root.
+pub(super) fn make_as(
+    who: Caller,
+    dir: &OpenObject,
+    new: &New<'_>,
+    make: impl Fn() -> Sys<OwnedFd>,
+) -> Sys<OwnedFd> {
     credentials::umask(new.umask);
     let groups_matter = new.mode & 0o2010 == 0o2010 && who.uid != 0;
     let first = if groups_matter {
         Err(Errno::ACCESS)
     } else {
         credentials::as_caller(who.uid, who.gid);
-        make(dir, path, new)
+        make()
     };
     match first {
         Err(Errno::ACCESS) => {}
         other => return other,
     }
-    match credentials::with_groups(who.uid, who.gid, who.pid, || make(dir, path, new)) {
+    match credentials::with_groups(who.uid, who.gid, who.pid, &make) {
         Err(Errno::ACCESS | Errno::PERM) => {}
         other => return other,
     }
     credentials::as_root();
-    let fd = make(dir, path, new)?;
+    let fd = make()?;
     let parent = rustix::fs::fstat(dir)?;
     let gid = if parent.st_mode & 0o2000 != 0 {
         parent.st_gid

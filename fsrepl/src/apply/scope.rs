@@ -183,6 +183,9 @@ pub struct Ongoing {
     moves: Mutex<()>,
     /// The secondary makes files that get their name later ([`ObjectId::NAMELESS`]).
     pub nameless: AtomicBool,
+    /// Unnamed files that are being linked and have a copy in the staging directory of the current
+    /// session's secondary. No other lock is taken while this one is held.
+    pub staged: Mutex<FxHashSet<ObjectId>>,
 }
 
 impl Ongoing {

@@ -187,9 +187,10 @@ impl Volume {
         }
     }
 
-    /// Whether changes of this object stay on this node: excluded, or without a name.
+    /// Returns true if changes to this object are not replicated: it is excluded, or it has no name
+    /// and is not being staged for its first link.
     pub(crate) fn stays(&self, id: ObjectId) -> bool {
-        self.objects.table.is_local(id) || self.objects.is_orphan(id)
+        self.objects.table.is_local(id) || self.objects.is_orphan(id) && !self.is_staged(id)
     }
 
     /// Whether a name is (to be) excluded.

@@ -95,6 +95,19 @@ fn end_entry(reply: ReplyEntry) -> impl FnOnce(Sys<Found>) + Send + 'static {
     }
 }
 
+fn end_create(reply: ReplyCreate) -> impl FnOnce(Sys<Found>) + Send + 'static {
+    move |found| match found {
+        Ok((id, stat)) => reply.created(
+            &KERNEL_TTL,
+            &attr(id, &stat),
+            Generation(0),
+            FileHandle(0),
+            FopenFlags::FOPEN_KEEP_CACHE,
+        ),
+        Err(err) => reply.error(errno(err)),
+    }
+}
+
 fn end_empty(reply: ReplyEmpty) -> impl FnOnce(Sys<()>) + Send + 'static {
     move |result| match result {
         Ok(()) => reply.ok(),
@@ -356,6 +369,14 @@ impl Filesystem for Device {
         newname: &OsStr,
         reply: ReplyEntry,
     ) {
+        if self.bridge.volume.objects.is_orphan(id(ino)) {
+            // This sends the whole file, so it can block for as long as a flush.
+            let (bridge, span) = (self.bridge.clone(), span(request, ino).exit());
+            let name = newname.to_owned();
+            return self.flushers.run(Box::new(move || {
+                span.in_scope(|| bridge.link(id(ino), id(newparent), &name, end_entry(reply)));
+            }));
+        }
         self.change(request, ino, |bridge| {
             bridge.link(id(ino), id(newparent), newname, end_entry(reply))
         });
@@ -400,19 +421,24 @@ impl Filesystem for Device {
             target: None,
         };
         self.change(request, parent, |bridge| {
-            bridge.create(creator(request, owner), new, move |found| match found {
-                Ok((id, stat)) => {
-                    reply.created(
-                        &KERNEL_TTL,
-                        &attr(id, &stat),
-                        Generation(0),
-                        FileHandle(0),
-                        FopenFlags::FOPEN_KEEP_CACHE,
-                    );
-                }
-                Err(why) => reply.error(errno(why)),
-            })
+            bridge.create(creator(request, owner), new, end_create(reply))
         });
+    }
+
+    fn tmpfile(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        mode: u32,
+        umask: u32,
+        _flags: i32,
+        _kill_suid_gid: bool,
+        owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        let _span = span(request, parent);
+        let caller = creator(request, owner);
+        end_create(reply)(self.bridge.tmpfile(caller, id(parent), mode, umask));
     }
 
     fn read(

@@ -97,6 +97,10 @@ impl Bridge {
         self.volume.create(who, new, self.named(new.parent, done));
     }
 
+    fn tmpfile(&self, caller: Caller, parent: ObjectId, mode: u32, umask: u32) -> Sys<Found> {
+        self.counted(self.volume.tmpfile(caller, parent, mode, umask))
+    }
+
     fn link(
         self: &Arc<Self>,
         id: ObjectId,

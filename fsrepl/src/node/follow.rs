@@ -338,7 +338,7 @@ impl Follower {
         rollback::keep_on(&objects, &self.hidden);
         let write_order = self.options.write_order.clone();
         let session = Session::new(
-            objects,
+            objects.clone(),
             link,
             established.sealer,
             self.clone(),
@@ -364,6 +364,9 @@ impl Follower {
         };
         let _ = pulse.join();
         let _ = times.join();
+        if let Err(err) = objects.take_nameless() {
+            tracing::warn!(%err, "failed to remove partially received files; the next session retries");
+        }
         let (reason, code) = if self.left.load(SeqCst) {
             ("the primary stopped".to_owned(), "primary_left")
         } else {

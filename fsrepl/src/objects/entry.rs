@@ -55,6 +55,9 @@ pub struct Entry {
     pub closed: u32,
     /// How often the kernel was given this object and has not yet said that it forgot it.
     pub lookups: u64,
+    /// The application flushed it while it was not replicated, so the secondary must flush it too
+    /// when it receives it.
+    pub flushed_locally: bool,
 }
 
 impl Entry {
@@ -80,6 +83,7 @@ impl Entry {
             content_epoch: 0,
             closed: 0,
             lookups: 0,
+            flushed_locally: false,
         }
     }
 

@@ -154,7 +154,11 @@ impl Objects {
                 return Ok(live);
             }
             credentials::as_root();
-            return self.live.open_orphan(live);
+            match self.live.open_orphan(live) {
+                // It is no longer an orphan: it was either linked or forgotten.
+                Err(Errno::STALE) => {}
+                other => return other,
+            }
         }
         loop {
             let entry = self.table.get(id).ok_or(Errno::STALE)?;
@@ -333,9 +337,13 @@ impl Objects {
         self.unnamed.settle(hidden)
     }
 
-    /// Where this secondary makes what gets its name later: [`ObjectId::NAMELESS`]. What an earlier session left there goes.
+    /// Empties the secondary's staging directory and registers it as [`ObjectId::NAMELESS`]. Called
+    /// before and after each session.
     pub fn take_nameless(&self) -> Sys<()> {
-        let Some(dir) = self.unnamed.emptied()? else {
+        let Some(dir) = self
+            .unnamed
+            .emptied(|id, inode| self.forget_staged(id, inode))?
+        else {
             return Ok(());
         };
         let stat = rustix::fs::fstat(dir)?;
@@ -348,6 +356,13 @@ impl Objects {
             },
         );
         Ok(())
+    }
+
+    /// Forgets a staged file that is being removed. Its cached descriptor would keep its space.
+    fn forget_staged(&self, id: ObjectId, inode: u64) {
+        if self.table.look(id, |entry| entry.inode) == Some(inode) {
+            self.removed(id, inode);
+        }
     }
 
     /// The primary removed this directory, which is not empty here. What is left in it was excluded, on this node alone, and goes
@@ -386,6 +401,47 @@ impl Objects {
             );
         }
         self.times.take(id);
+    }
+
+    /// Registers a file created with `O_TMPFILE` in `parent` as an orphan. Returns its new ID and
+    /// its attributes.
+    pub fn add_orphan(&self, parent: ObjectId, file: OwnedFd) -> Sys<(ObjectId, Stat)> {
+        let stat = rustix::fs::fstat(&file)?;
+        let id = self.table.add(Entry {
+            nameless: true,
+            ..Entry::new(sys::name_to_handle(file.as_fd(), c"")?, &stat, parent)
+        })?;
+        credentials::as_root();
+        self.keep_unnamed(id, &file);
+        self.orphan(id, stat.st_ino, file);
+        Ok((id, stat))
+    }
+
+    /// Runs `link`, which gives an orphan a name in `parent`, and turns the orphan into an ordinary
+    /// object if it succeeds. The caller holds the object's lock.
+    pub fn link_orphan(
+        &self,
+        id: ObjectId,
+        parent: ObjectId,
+        is_excluded: bool,
+        link: impl FnMut() -> Sys<()>,
+    ) -> Sys<()> {
+        let inode = self
+            .table
+            .look(id, |entry| entry.inode)
+            .ok_or(Errno::STALE)?;
+        // Otherwise a thread that finds the new name first would assign a second ID.
+        self.table.link_inode(inode, id);
+        self.with_room(link)
+            .inspect_err(|_| self.table.unlink_inode(inode, id))?;
+        if is_excluded {
+            self.table.set_local(id);
+        }
+        self.table
+            .change(id, |entry| (entry.nameless, entry.parent) = (false, parent));
+        self.live.forget_orphan(id);
+        self.unnamed.forget(id);
+        Ok(())
     }
 
     /// Runs `act` again while it finds no room and a file that was just removed may still be making some.

@@ -382,6 +382,11 @@ impl Table {
         self.forget_inode(inode, id);
     }
 
+    /// Makes the inode number of a pinned orphan resolve to it again, before it gets a name.
+    pub(super) fn link_inode(&self, inode: u64, id: ObjectId) {
+        self.inodes(inode).lock().insert(inode, id.0);
+    }
+
     /// The object is gone for good.
     pub fn remove(&self, id: ObjectId) {
         let gone = {

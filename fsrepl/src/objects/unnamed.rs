@@ -1,9 +1,11 @@
-//! Files that lost their last name while descriptors are short: instead of a descriptor, a name in the hidden
-//! directory keeps them until the kernel forgets them.
+//! A directory outside the tree for files that have no name in it.
+//!
+//! On the primary, a link here keeps an open file without a name alive when descriptors are short.
+//! On the secondary it is the staging directory, where a file is filled before it gets its name.
 
 use crate::id::ObjectId;
 use crate::objects::trees::remove_tree;
-use crate::sys::Sys;
+use crate::sys::{self, Sys};
 use parking_lot::RwLock;
 use rustc_hash::FxHashSet;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -33,16 +35,33 @@ impl Unnamed {
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let dir = openat(&hidden, DIRECTORY, flags, Mode::empty())?;
         clear(&dir)?;
+        // A staged file must get only the ACL and flags that the primary sends, but this directory
+        // may have inherited some from the root of the tree.
+        match sys::remove_xattr(dir.as_fd(), c"system.posix_acl_default") {
+            Ok(()) | Err(Errno::NODATA | Errno::OPNOTSUPP | Errno::ROFS) => {}
+            Err(err) => return Err(err),
+        }
+        super::flags::change(dir.as_fd(), 0);
         // Set once only: a second place would be the same.
         let _ = self.dir.set(dir);
         Ok(())
     }
 
-    /// The place, with nothing in it. For a node that follows: nobody has a removed file open there.
-    pub fn emptied(&self) -> Sys<Option<BorrowedFd<'_>>> {
+    /// Empties the directory on a secondary and returns it; `None` before [`Unnamed::settle`].
+    /// `on_removal` gets the ID and inode number of each staged file that has no other name.
+    pub fn emptied(&self, on_removal: impl Fn(ObjectId, u64)) -> Sys<Option<BorrowedFd<'_>>> {
         let Some(dir) = self.dir.get() else {
             return Ok(None);
         };
+        for entry in Dir::read_from(dir)? {
+            let entry = entry?;
+            if let Ok(id) = u64::from_str_radix(&entry.file_name().to_string_lossy(), 16) {
+                let stat = statat(dir, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW)?;
+                if stat.st_nlink == 1 {
+                    on_removal(ObjectId(id), stat.st_ino);
+                }
+            }
+        }
         clear(dir)?;
         Ok(Some(dir.as_fd()))
     }

@@ -221,6 +221,9 @@ impl<'a> Sync<'a> {
         self.progress.names.store(true, Relaxed);
         // An earlier session's: in this one nothing arrives before a directory is known.
         self.volume.arrivals.lock().clear();
+        // The secondary has emptied its staging directory. This must precede `begin`: a link that
+        // still finds its file staged has then marked its directory before the plan is made.
+        self.volume.ongoing.staged.lock().clear();
         self.begin();
         let mut purged = false;
         loop {

@@ -9,7 +9,7 @@ use rustix::io::Errno;
 use rustix::{fs, io};
 use std::collections::HashMap;
 use std::io::{BufRead, Write};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 
 const PAGE: usize = 4096;
 
@@ -50,6 +50,19 @@ impl Actor {
             )),
             Op::StatFs => fs::statvfs(".").map(|s| format!("{} {}", s.f_bsize, s.f_namemax)),
             Op::Open { .. } | Op::Close { .. } => self.open_close(op),
+            Op::LinkOpen {
+                slot,
+                to,
+                through_proc,
+            } => {
+                let fd = self.fd(*slot)?;
+                done(if *through_proc {
+                    let from = format!("/proc/self/fd/{}", fd.as_raw_fd());
+                    fs::linkat(CWD, from, CWD, to, AtFlags::SYMLINK_FOLLOW)
+                } else {
+                    fs::linkat(fd, "", CWD, to, AtFlags::EMPTY_PATH)
+                })
+            }
             _ if op.path().is_some() => change_name(op),
             Op::ReadLink { .. } | Op::GetXattr { .. } | Op::ListXattr { .. } | Op::Stat { .. } => {
                 look_at(op)

@@ -80,8 +80,14 @@ fn path(rng: &mut Rng) -> String {
 
 fn operation(rng: &mut Rng) -> Op {
     match rng.below(100) {
-        0..=14 => open(rng),
-        15..=49 => on_open(rng),
+        0..=11 => open(rng),
+        12..=14 => tmpfile(rng),
+        15..=18 => Op::LinkOpen {
+            slot: rng.below(OPEN) as u8,
+            to: path(rng),
+            through_proc: rng.one_in(2),
+        },
+        19..=49 => on_open(rng),
         50..=74 => on_names(rng),
         75..=89 => on_attributes(rng),
         _ => look(rng),
@@ -117,6 +123,21 @@ fn open(rng: &mut Rng) -> Op {
         slot,
         path: path(rng),
         flags: flags.bits(),
+        mode: mode(rng),
+    }
+}
+
+fn tmpfile(rng: &mut Rng) -> Op {
+    let extra = rng.pick(&[
+        OFlags::empty(),
+        OFlags::empty(),
+        OFlags::APPEND,
+        OFlags::EXCL,
+    ]);
+    Op::Open {
+        slot: rng.below(OPEN) as u8,
+        path: rng.pick(&[".", "d", "g", "g/a"]).into(),
+        flags: (OFlags::TMPFILE | OFlags::RDWR | extra).bits(),
         mode: mode(rng),
     }
 }

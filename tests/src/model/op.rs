@@ -97,6 +97,12 @@ pub enum Op {
         from: String,
         to: String,
     },
+    /// Links an open file, by `AT_EMPTY_PATH` or through `/proc/self/fd`.
+    LinkOpen {
+        slot: u8,
+        to: String,
+        through_proc: bool,
+    },
     Unlink {
         path: String,
     },
@@ -208,7 +214,7 @@ impl Op {
             | Op::Rmdir { path } => Some(path),
             Op::Chmod { path, .. } | Op::Chown { path, .. } | Op::Times { path, .. } => Some(path),
             Op::SetXattr { path, .. } | Op::RemoveXattr { path, .. } => Some(path),
-            Op::Rename { to, .. } | Op::Link { to, .. } => Some(to),
+            Op::Rename { to, .. } | Op::Link { to, .. } | Op::LinkOpen { to, .. } => Some(to),
             _ => None,
         }
     }

@@ -54,6 +54,7 @@ mod slow_fsync_secondary;
 mod status_and_sync;
 mod strangers;
 mod terminations;
+mod tmpfile;
 mod transport;
 mod unmounted_by_hand;
 mod unmounted_disk;

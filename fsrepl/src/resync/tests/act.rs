@@ -37,7 +37,7 @@ impl Rng {
     }
 }
 
-fn wait<T: Send + 'static>(start: impl FnOnce(Box<dyn FnOnce(Sys<T>) + Send>)) -> Sys<T> {
+pub fn wait<T: Send + 'static>(start: impl FnOnce(Box<dyn FnOnce(Sys<T>) + Send>)) -> Sys<T> {
     let (sender, ended) = channel();
     start(Box::new(move |result| sender.send(result).unwrap()));
     ended.try_recv().expect("nothing is waited for here")
@@ -89,7 +89,10 @@ pub fn create(volume: &Volume, path: &str) -> Sys<ObjectId> {
 }
 
 pub fn write(volume: &Volume, path: &str, offset: u64, data: &[u8]) -> Sys<()> {
-    let id = find(volume, path)?;
+    write_id(volume, find(volume, path)?, offset, data)
+}
+
+pub fn write_id(volume: &Volume, id: ObjectId, offset: u64, data: &[u8]) -> Sys<()> {
     for (number, piece) in data.chunks(1 << 20).enumerate() {
         wait(|done| {
             volume.write(
@@ -128,7 +131,16 @@ pub fn rename(volume: &Volume, from: &str, to: &str, flags: u32) -> Sys<()> {
 }
 
 pub fn link(volume: &Volume, from: &str, to: &str) -> Sys<()> {
-    let id = find(volume, from)?;
+    link_id(volume, find(volume, from)?, to)
+}
+
+/// Creates an unnamed file in `dir`, as `O_TMPFILE` does.
+pub fn tmpfile(volume: &Volume, dir: &str) -> Sys<ObjectId> {
+    let (id, _) = volume.tmpfile(ROOT, find(volume, dir)?, 0o666, 0o022)?;
+    Ok(id)
+}
+
+pub fn link_id(volume: &Volume, id: ObjectId, to: &str) -> Sys<()> {
     let (parent, name) = split(volume, to)?;
     wait(|done| volume.link(id, parent, &name, done)).map(drop)
 }
@@ -234,6 +246,8 @@ pub struct Actor {
     pub done: Rc<RefCell<Vec<String>>>,
     /// How many names there are at most, about.
     pub most: usize,
+    /// Open files from `O_TMPFILE` that have no name yet, oldest first.
+    pub unnamed: RefCell<Vec<ObjectId>>,
 }
 
 impl Actor {
@@ -243,6 +257,7 @@ impl Actor {
             rng: RefCell::new(Rng(seed)),
             done: Rc::default(),
             most: 40,
+            unnamed: RefCell::default(),
         }
     }
 
@@ -282,7 +297,7 @@ impl Actor {
         let choice = if crowded && rng.one_in(2) {
             4
         } else {
-            rng.below(16)
+            rng.below(19)
         };
         let (what, result) = match choice {
             0 => {
@@ -386,6 +401,26 @@ impl Actor {
                 (
                     format!("flags {path} {flags:x}"),
                     set_flags(volume, &path, flags),
+                )
+            }
+            16..=18 => {
+                let mut unnamed = self.unnamed.borrow_mut();
+                if unnamed.is_empty() || rng.one_in(2) {
+                    unnamed.extend(tmpfile(volume, &dir(&mut rng)));
+                }
+                let Some(&id) = unnamed.first() else { return };
+                let (path, offset, data) = (name(&mut rng), place(&mut rng), data(&mut rng));
+                let mut result = write_id(volume, id, offset, &data);
+                // Only a primary outlives its sessions, so only there a file may stay open.
+                let closes = volume.sink.is_none() || rng.one_in(2);
+                if closes {
+                    result = result.and_then(|()| link_id(volume, id, &path));
+                    forget(volume, unnamed.remove(0));
+                }
+                let length = data.len();
+                (
+                    format!("tmpfile {id} {offset} {length}, link {closes} {path}"),
+                    result,
                 )
             }
             _ => {

@@ -8,3 +8,4 @@ mod file;
 pub(crate) mod pair;
 mod random;
 mod stories;
+mod tmpfile;

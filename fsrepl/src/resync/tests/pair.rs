@@ -60,6 +60,11 @@ pub struct Pipe {
 }
 
 impl Pipe {
+    /// Returns the number of operations of this kind since the last session began.
+    pub fn count(&self, kind: u8) -> u64 {
+        self.state.lock().kinds.get(&kind).copied().unwrap_or(0)
+    }
+
     fn enqueue(&self, state: &mut State, op: &Op<'_>) {
         state.seq += 1;
         state.sent += (op.body.len() + op.payload.len() + 80) as u64;
@@ -515,6 +520,9 @@ impl Pair {
         for (id, _) in old.table.known_in(ObjectId::ROOT, ObjectId(u64::MAX)) {
             objects.table.insert(id, old.table.get(id).unwrap());
         }
+        // A promoted node assigns IDs above the floor (`node/primary.rs`). The highest ID that it
+        // knows can be lower, because unnamed files have IDs but are not replicated.
+        objects.table.reserve(ObjectId(self.floor.0 + 1));
         objects.settle(open(&self.root_there.join(HIDDEN))).unwrap();
         objects.take_nameless().unwrap();
         objects

@@ -1,0 +1,223 @@
+//! Staging: sending a whole file that the secondary does not have, and then naming it atomically.
+//!
+//! The file is created in the secondary's staging directory ([`ObjectId::NAMELESS`]), filled with
+//! ordinary operations and renamed into place, so a reader there never sees a partial file. The
+//! staging directory is emptied between sessions.
+//!
+//! Staging happens only while the pair is in sync. During a resync the name is sent as PLACE and
+//! the resync sends the content. The caller marks the file and its directory in the activity log
+//! before it creates the name, so the next resync repairs an interrupted transfer.
+
+use super::data::both;
+use super::meta::{self, describe};
+use super::read_xattrs;
+use super::volume::{Done, Volume};
+use crate::id::{ObjectId, Seq, Stamp};
+use crate::limits::FUSE_MAX_WRITE;
+use crate::objects::{Kind, credentials, flags, mtime};
+use crate::op::{self, Bytes, Flags, Name, Op, Rename, Xattr, kind};
+use crate::sys::{self, Sys, next_data, next_hole, read_fully};
+use rustix::fd::AsFd;
+use rustix::fs::Stat;
+use std::cell::Cell;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+
+/// The result of [`Volume::stage_chunk`].
+pub(super) enum Chunk {
+    /// A chunk was sent; the next one starts at this offset.
+    Sent(u64),
+    /// The file has no further data.
+    End,
+    /// The pair is no longer in sync, so the staged copy is incomplete.
+    Aborted,
+}
+
+/// Returns the name of an object in the secondary's staging directory.
+pub(super) fn staging_name(id: ObjectId) -> Name {
+    Name {
+        parent: ObjectId::NAMELESS,
+        name: Bytes::from(format!("{:016x}", id.0)),
+        parent_mtime: Stamp::default(),
+    }
+}
+
+impl Volume {
+    /// Sends an operation if the pair is in sync, without waiting for its acknowledgement. Returns
+    /// whether `make` was called, which happens under the stream lock.
+    pub(super) fn send_if_in_sync<'a>(&self, make: &dyn Fn() -> Op<'a>) -> bool {
+        let in_sync = Cell::new(false);
+        self.send_data(false, Box::new(|_| ()), &|sync| {
+            in_sync.set(sync.is_none());
+            sync.is_none().then(make)
+        });
+        in_sync.get()
+    }
+
+    /// Stages a whole object, if the pair is in sync. The caller holds the object's lock.
+    pub(super) fn stage(&self, id: ObjectId) -> Sys<()> {
+        if !self.stage_inode(id, || ())? {
+            return Ok(());
+        }
+        let (mut offset, mut buffer) = (0, Vec::new());
+        loop {
+            match self.stage_chunk(id, offset, &mut buffer)? {
+                Chunk::Sent(next) => offset = next,
+                Chunk::End => return self.stage_attributes(id),
+                Chunk::Aborted => return Ok(()),
+            }
+        }
+    }
+
+    /// Creates the empty object in the staging directory and calls `on_send` under the stream lock.
+    /// Returns false if the pair is not in sync. The caller holds the object's lock.
+    pub(super) fn stage_inode(&self, id: ObjectId, on_send: impl Fn()) -> Sys<bool> {
+        let (stat, staged) = (self.objects.stat(id)?, staging_name(id));
+        let target = (Kind::of(stat.st_mode) == Kind::Symlink)
+            .then(|| self.readlink(id))
+            .transpose()?;
+        let create = describe(
+            staged.parent,
+            OsStr::from_bytes(&staged.name),
+            &stat,
+            (stat.st_mode, 0),
+            target.as_deref().map(OsStr::from_bytes),
+            staged.parent_mtime,
+        );
+        Ok(self.send_if_in_sync(&|| {
+            on_send();
+            Op::new(kind::CREATE, id).mtime(mtime(&stat)).body(&create)
+        }))
+    }
+
+    /// Sends the first data at or after `offset`, at most [`FUSE_MAX_WRITE`] bytes. Holes are
+    /// skipped. The caller holds the object's lock.
+    pub(super) fn stage_chunk(
+        &self,
+        id: ObjectId,
+        offset: u64,
+        buffer: &mut Vec<u8>,
+    ) -> Sys<Chunk> {
+        if self.objects.table.look(id, |entry| entry.kind) != Some(Kind::File) {
+            return Ok(Chunk::End);
+        }
+        let file = self.objects.live(id)?;
+        let Some(start) = next_data(&*file, offset)? else {
+            return Ok(Chunk::End);
+        };
+        let length = (next_hole(&*file, start)? - start).min(FUSE_MAX_WRITE as u64);
+        buffer.resize(length as usize, 0);
+        let length = read_fully(file.as_fd(), start, buffer)?;
+        if length == 0 {
+            return Ok(Chunk::End);
+        }
+        let sent = self.send_if_in_sync(&|| Op {
+            offset: start,
+            payload: &buffer[..length],
+            ..Op::new(kind::WRITE, id)
+        });
+        Ok(if sent {
+            Chunk::Sent(start + length as u64)
+        } else {
+            Chunk::Aborted
+        })
+    }
+
+    /// Completes the staged copy with size, times, extended attributes and inode flags. The caller
+    /// holds the object's lock.
+    pub(super) fn stage_attributes(&self, id: ObjectId) -> Sys<()> {
+        let stat = self.objects.stat(id)?;
+        let is_file = Kind::of(stat.st_mode) == Kind::File;
+        // The size goes first, because changing it removes `security.capability`.
+        let object = if is_file {
+            let fields = op::ATTR_SIZE | op::ATTR_OWNER_MODE | op::ATTR_MTIME;
+            self.send_if_in_sync(&|| meta::attr_op(id, &stat, fields));
+            self.objects.live(id)?
+        } else {
+            self.objects.any_fd(id)?
+        };
+        credentials::as_root();
+        for (name, value) in read_xattrs(object.as_fd())? {
+            let mode = stat.st_mode & 0o7777;
+            let body = Xattr { name, mode };
+            self.send_if_in_sync(&|| Op {
+                payload: &value,
+                ..Op::new(kind::SETXATTR, id).mtime(mtime(&stat)).body(&body)
+            });
+        }
+        if is_file && flags::get(&object).is_some_and(|flags| flags != 0) {
+            let mut data = vec![0; 8];
+            sys::inode_flags(object.as_fd(), sys::GET_FLAGS, &mut data)?;
+            let body = Flags {
+                call: sys::SET_FLAGS,
+                data: Bytes::from(data),
+            };
+            self.send_if_in_sync(&|| Op::new(kind::FLAGS, id).body(&body));
+        }
+        Ok(())
+    }
+
+    /// Makes `done` also wait until the secondary has flushed the staged copy, if the application
+    /// relies on the content being durable: it has flushed the file, or the `ack` mode is `disk`.
+    fn flush_staged(&self, id: ObjectId, done: Done) -> Done {
+        let must_flush = self.objects.table.look(id, |entry| {
+            entry.kind == Kind::File
+                && (entry.flushed_locally || self.sink.as_ref().is_some_and(|sink| sink.stable()))
+        });
+        if must_flush != Some(true) {
+            return done;
+        }
+        let (flushed, rest) = both(done);
+        self.send(false, flushed, |sync| {
+            sync.is_none().then(|| Op {
+                flags: op::STABLE,
+                ..Op::new(kind::FSYNC, id)
+            })
+        });
+        rest
+    }
+
+    /// Gives a staged object the name `at` on the secondary, replacing any file of that name.
+    /// `is_new` means that the secondary did not have the object before it was staged. The caller
+    /// holds the locks of the object and the directory.
+    pub(super) fn name_staged(
+        &self,
+        (id, stat): (ObjectId, &Stat),
+        at: &Name,
+        is_new: bool,
+        done: Done,
+    ) -> Seq {
+        let body = Rename {
+            from: staging_name(id),
+            to: Name {
+                name: at.name.clone(),
+                ..*at
+            },
+            flags: 0,
+        };
+        let done = if is_new {
+            self.flush_staged(id, done)
+        } else {
+            done
+        };
+        self.send(false, done, |sync| match sync {
+            None => Some(Op::new(kind::RENAME, id).body(&body)),
+            Some(epoch) => self.place_unstaged(epoch, (id, stat), at, is_new),
+        })
+    }
+
+    /// Returns the operation that replaces staging during resync `epoch`, if one is needed.
+    pub(super) fn place_unstaged(
+        &self,
+        epoch: u32,
+        (id, stat): (ObjectId, &Stat),
+        at: &Name,
+        is_new: bool,
+    ) -> Option<Op<'static>> {
+        if is_new {
+            self.unknown_from_here(id, epoch);
+        }
+        let name = OsStr::from_bytes(&at.name);
+        self.place(epoch, id, at.parent, name, stat, at.parent_mtime)
+    }
+}
