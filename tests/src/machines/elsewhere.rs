@@ -106,7 +106,7 @@ pub fn scenario_in_guest(
         drop(host);
         files.wait().expect("virtiofsd ends with its host");
         let said = String::from_utf8_lossy(&fs::read(said).unwrap_or_default()).into_owned();
-        said.lines().for_each(|line| println!("guest: {line}"));
+        said.lines().for_each(|line| eprintln!("guest: {line}"));
         assert!(
             said.contains("test result: ok. 1 passed"),
             "it failed in the guest. {}",

@@ -136,7 +136,7 @@ impl Writer {
             Some(Errno::AGAIN),
             "the lock after {event}"
         );
-        println!(
+        eprintln!(
             "{event}: longest pause {:.2?}; another client's open took {opened:.2?}",
             took.iter().max().expect("there are some")
         );
@@ -251,6 +251,6 @@ fn a_client_writes_on_and_keeps_its_lock() {
         for (host, _) in &hosts {
             host.run(["umount", "/mnt"]);
         }
-        println!("{count} records");
+        eprintln!("{count} records");
     });
 }
