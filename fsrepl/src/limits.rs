@@ -43,8 +43,12 @@ pub const OPEN_OBJECTS: usize = 8192;
 /// A file of at most so many bytes that gets a name which is not excluded travels while its rename waits, and nobody else can
 /// use the directory: half a second on a network of 1 Gbit/s. A larger one is left to a resync.
 pub const CROSSING_BYTES: u64 = 64 * 1024 * 1024;
-/// Threads that drop the kernel's pages beneath direct writes: each may wait for a disk.
-pub const DIRECT_THREADS: usize = 4;
+/// Threads that drop stale pages from the kernel's cache. Each may wait for a disk.
+pub const INVALIDATION_THREADS: usize = 4;
+/// Queued invalidations beyond which those for failed writes are skipped.
+pub const INVALIDATION_QUEUE: usize = 64 * 1024;
+/// Threads that send large `O_TMPFILE` files to the secondary when they are linked.
+pub const LINK_THREADS: usize = 2;
 /// How long the kernel may keep names and attributes: nobody else changes them.
 pub const KERNEL_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Age at which a modification time decided in memory is written to the file.

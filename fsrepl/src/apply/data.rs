@@ -2,13 +2,14 @@
 
 use super::volume::{Caller, Done, Tracked, Volume};
 use crate::id::{ObjectId, Stamp};
-use crate::limits::COPY_CHUNK;
+use crate::limits::{COPY_CHUNK, CROSSING_BYTES};
 use crate::objects::{OpenObject, credentials, mtime};
 use crate::op::{self, Fallocate, Op, kind};
 use crate::sys::{self, Sys};
 use parking_lot::Mutex;
 use rustix::fd::AsFd;
 use rustix::io::Errno;
+use std::ops::Range;
 use std::sync::Arc;
 
 #[derive(Clone, Copy, Debug)]
@@ -272,7 +273,12 @@ impl Volume {
             Ok((live, stat, had_set_id))
         })();
         match outcome {
-            Err(why) => self.send_remains(id, tracked, why, Box::new(move |_| done(Err(why)))),
+            Err(err) => {
+                if may_have_zeroed(mode, err) {
+                    self.resend_range(id, offset..offset.saturating_add(length));
+                }
+                self.send_remains(id, tracked, err, Box::new(move |_| done(Err(err))));
+            }
             Ok((live, stat, had_set_id)) => {
                 let ended = self.also_stable(&live, Box::new(done));
                 let seq = self.send(self.stays(id), ended, |sync| {
@@ -299,6 +305,61 @@ impl Volume {
             }
         }
         drop(held);
+    }
+
+    /// Replicates the current content of `range`, after a failed call has modified an unknown part
+    /// of it. The caller holds the object's lock and has marked the range in the activity log.
+    fn resend_range(&self, id: ObjectId, range: Range<u64>) {
+        let Some(sink) = self.sink.as_ref().filter(|_| !self.stays(id)) else {
+            return;
+        };
+        if self.try_resend_range(id, range) != Ok(true) {
+            sink.part(
+                "a failed fallocate call left content that only a resync can send",
+                "disk",
+            );
+        }
+    }
+
+    /// Returns false if the range holds more data than may be sent under the object's lock.
+    fn try_resend_range(&self, id: ObjectId, range: Range<u64>) -> Sys<bool> {
+        let file = self.objects.live(id)?;
+        let end = range.end.min(rustix::fs::fstat(&*file)?.st_size as u64);
+        let (mut offset, mut budget, mut buffer) = (range.start, CROSSING_BYTES, Vec::new());
+        while offset < end {
+            let data_start = sys::next_data(&*file, offset)?.map_or(end, |start| start.min(end));
+            if data_start > offset {
+                let hole = Fallocate {
+                    length: data_start - offset,
+                };
+                self.send_data(false, Box::new(|_| ()), &|sync| {
+                    self.layout_travels(sync, id).then(|| Op {
+                        offset,
+                        aux: (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE) as u32,
+                        ..Op::new(kind::FALLOCATE, id).body(&hole)
+                    })
+                });
+                offset = data_start;
+                continue;
+            }
+            let data_end = sys::next_hole(&*file, offset)?.min(end);
+            let length = (data_end - offset).min(COPY_CHUNK as u64);
+            if length == 0 || length > budget {
+                return Ok(false);
+            }
+            buffer.resize(length as usize, 0);
+            let read = sys::read_fully(file.as_fd(), offset, &mut buffer)?;
+            self.send_data(false, Box::new(|_| ()), &|sync| {
+                let sent = self.sent_part(sync, id, offset, read)?;
+                Some(Op {
+                    offset,
+                    payload: &buffer[..sent],
+                    ..Op::new(kind::WRITE, id)
+                })
+            });
+            (offset, budget) = (offset + length, budget - length);
+        }
+        Ok(true)
     }
 
     /// `SEEK_DATA` and `SEEK_HOLE`.
@@ -369,6 +430,16 @@ impl Volume {
 /// Whether fallocate(2) in this mode moves all data behind its offset.
 fn shifts(mode: i32) -> bool {
     mode & (libc::FALLOC_FL_COLLAPSE_RANGE | libc::FALLOC_FL_INSERT_RANGE) != 0
+}
+
+/// Returns true if a fallocate(2) call that failed with `err` may have zeroed part of its range.
+/// File systems zero and allocate in separate steps, and do not undo the first if the second fails.
+pub(crate) fn may_have_zeroed(mode: i32, err: Errno) -> bool {
+    mode & (libc::FALLOC_FL_ZERO_RANGE | libc::FALLOC_FL_PUNCH_HOLE) != 0
+        && matches!(
+            err,
+            Errno::NOSPC | Errno::DQUOT | Errno::IO | Errno::NOMEM | Errno::INTR
+        )
 }
 
 /// fsync(2) or fdatasync(2), whichever is asked for.

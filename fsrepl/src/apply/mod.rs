@@ -16,6 +16,7 @@ mod volume;
 pub use crate::objects::{HIDDEN, credentials};
 pub use data::CopyEnd;
 pub(crate) use data::flush;
+pub(crate) use data::may_have_zeroed;
 pub use dirs::read_directory;
 pub use exclude::Exclude;
 pub use meta::{Found, Wish, read_xattrs, xattr_names};

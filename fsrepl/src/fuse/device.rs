@@ -2,11 +2,11 @@
 //! or its volume; the thread that completes the request sends the reply.
 
 use super::attr::{self, absent, attr, errno, file_type, timespec};
-use super::direct::Direct;
+use super::invalidate::{Invalidator, Pages};
 use super::{Bridge, Transfer};
-use crate::apply::{Caller, CopyEnd, Found, New, Wish};
+use crate::apply::{Caller, CopyEnd, Found, New, Wish, may_have_zeroed};
 use crate::id::ObjectId;
-use crate::limits::{FLUSH_QUEUE, FLUSH_THREADS, FUSE_MAX_WRITE, KERNEL_TTL};
+use crate::limits::{FLUSH_QUEUE, FLUSH_THREADS, FUSE_MAX_WRITE, KERNEL_TTL, LINK_THREADS};
 use crate::sys::Sys;
 use crossbeam::channel::{Sender, TrySendError, bounded};
 use fuser::{
@@ -48,8 +48,10 @@ thread_local! {
 
 pub(super) struct Device {
     bridge: Arc<Bridge>,
-    flushers: Flushers,
-    direct: Arc<Direct>,
+    flushers: BlockingPool,
+    /// Separate from `flushers`, so that no flush waits behind the transfer of a whole file.
+    linkers: BlockingPool,
+    invalidator: Arc<Invalidator>,
 }
 
 fn id(ino: INodeNo) -> ObjectId {
@@ -134,8 +136,9 @@ fn answer_xattr(size: u32, reply: ReplyXattr, get: impl FnOnce(&mut [u8]) -> Sys
 impl Device {
     pub(super) fn new(bridge: Arc<Bridge>, threads: usize) -> std::io::Result<Device> {
         Ok(Device {
-            direct: Arc::new(Direct::new(&bridge)?),
-            flushers: Flushers::new(threads),
+            invalidator: Arc::new(Invalidator::new(&bridge)?),
+            flushers: BlockingPool::new("flush", FLUSH_THREADS, (threads / 2).max(1)),
+            linkers: BlockingPool::new("link", LINK_THREADS, 0),
             bridge,
         })
     }
@@ -369,11 +372,13 @@ impl Filesystem for Device {
         newname: &OsStr,
         reply: ReplyEntry,
     ) {
-        if self.bridge.volume.objects.is_orphan(id(ino)) {
-            // This sends the whole file, so it can block for as long as a flush.
+        let objects = &self.bridge.volume.objects;
+        let is_large = |stat: rustix::fs::Stat| stat.st_size > FUSE_MAX_WRITE as i64;
+        if objects.is_orphan(id(ino)) && objects.stat(id(ino)).is_ok_and(is_large) {
+            // The first link of an `O_TMPFILE` file blocks while the whole file is sent.
             let (bridge, span) = (self.bridge.clone(), span(request, ino).exit());
             let name = newname.to_owned();
-            return self.flushers.run(Box::new(move || {
+            return self.linkers.run(Box::new(move || {
                 span.in_scope(|| bridge.link(id(ino), id(newparent), &name, end_entry(reply)));
             }));
         }
@@ -482,10 +487,23 @@ impl Filesystem for Device {
     ) {
         let at = transfer(ino, offset, flags);
         // The kernel names an owner only where it goes around its cache; O_DIRECT alone may have fallen back to it.
-        let direct = (at.direct && owner.is_some()).then(|| self.direct.clone());
-        let done = move |result| match (result, direct) {
-            (Ok(written), Some(direct)) => direct.answer(at, written, reply),
-            (result, _) => end_write(reply)(result),
+        let is_direct = at.direct && owner.is_some();
+        // After a failed writeback, the pages are the only copy of the mapping's data.
+        let is_writeback = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let (invalidator, requested) = (self.invalidator.clone(), data.len() as u32);
+        let done = move |result| {
+            let pages = Pages {
+                id: at.id,
+                offset,
+                length: requested.into(),
+            };
+            if is_direct {
+                return invalidator.before_reply(pages, move || end_write(reply)(result));
+            }
+            end_write(reply)(result);
+            if result != Ok(requested) && !is_writeback {
+                invalidator.after_reply(pages);
+            }
         };
         self.change(request, ino, |bridge| {
             bridge.write(caller(request), at, data, write_flags, done)
@@ -676,15 +694,22 @@ impl Filesystem for Device {
         mode: i32,
         reply: ReplyEmpty,
     ) {
+        let invalidator = self.invalidator.clone();
+        let done = move |result| match result {
+            Err(err) if may_have_zeroed(mode, err) => {
+                let pages = Pages {
+                    id: id(ino),
+                    offset,
+                    length,
+                };
+                invalidator.before_reply(pages, move || reply.error(errno(err)));
+            }
+            _ => end_empty(reply)(result),
+        };
         self.change(request, ino, |bridge| {
-            bridge.volume.fallocate(
-                caller(request),
-                id(ino),
-                offset,
-                length,
-                mode,
-                end_empty(reply),
-            )
+            bridge
+                .volume
+                .fallocate(caller(request), id(ino), offset, length, mode, done)
         });
     }
 
@@ -737,31 +762,32 @@ impl Filesystem for Device {
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Flushes block for as long as a disk takes. A request's thread does its flush itself, which is the shortest
-/// way, unless that would leave too few threads for everybody else: then a small pool does it.
-struct Flushers {
+/// Runs requests that can block for a long time, without occupying all request threads.
+struct BlockingPool {
+    /// Request threads that are running a job themselves.
     busy: Arc<AtomicUsize>,
+    /// The limit for `busy`. Running a job in the request's own thread saves a thread switch.
     allowed: usize,
     pool: Sender<Job>,
 }
 
-impl Flushers {
-    /// For `threads` threads that serve requests: half of them may be flushing.
-    fn new(threads: usize) -> Flushers {
+impl BlockingPool {
+    /// Starts `threads` threads, which take the jobs beyond `allowed` in request threads.
+    fn new(name: &str, threads: usize, allowed: usize) -> BlockingPool {
         let (pool, jobs) = bounded::<Job>(FLUSH_QUEUE);
-        for number in 0..FLUSH_THREADS {
+        for number in 0..threads {
             let jobs = jobs.clone();
             let work = move || jobs.iter().for_each(|job| job());
-            if let Err(why) = std::thread::Builder::new()
-                .name(format!("flush-{number}"))
+            if let Err(err) = std::thread::Builder::new()
+                .name(format!("{name}-{number}"))
                 .spawn(work)
             {
-                tracing::warn!(%why, "fewer flush threads than wanted");
+                tracing::warn!(%err, name, "failed to start a pool thread");
             }
         }
-        Flushers {
+        BlockingPool {
             busy: Arc::default(),
-            allowed: (threads / 2).max(1),
+            allowed,
             pool,
         }
     }

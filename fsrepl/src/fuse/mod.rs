@@ -6,7 +6,7 @@
 
 mod attr;
 mod device;
-mod direct;
+mod invalidate;
 mod session;
 
 pub use session::{Mounted, mount};

@@ -1,8 +1,12 @@
 //! The primary's disk is full: the application is told so, and both replicas stay equal.
 
 use crate::LIMIT;
+use rustix::fs::FallocateFlags;
+use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
+use std::os::unix::fs::FileExt;
+use tests::engine::{PATIENCE, wait_for};
 use tests::lab::scenario;
 use tests::pair::Pair;
 
@@ -39,4 +43,54 @@ fn disk_full_primary() {
         );
         pair.finish();
     });
+}
+
+/// Calls that fail for lack of space can still modify the file or its cached pages. A failed
+/// `FALLOC_FL_ZERO_RANGE` zeroed the primary's copy only, while both nodes reported `uptodate`.
+#[test]
+fn failed_calls_leave_mount_and_both_copies_equal() {
+    for (kind, megabytes) in [("ext4", 64), ("xfs", 320)] {
+        scenario(&format!("disk-full-partial-{kind}"), LIMIT, move |lab| {
+            let (a, b) = (lab.host("a"), lab.host("b"));
+            let (dir_a, dir_b) = (
+                a.small_disk("disk", kind, megabytes).join("data"),
+                b.dir.join("data"),
+            );
+            let mut pair = Pair::on(lab, a, b, dir_a, dir_b);
+            pair.start();
+            let mark = pair.primary().mark();
+            let create = |name: &str| File::create_new(pair.mounted().join(name)).expect("create");
+            let (zeroed, sparse, filler) = (create("zeroed"), create("sparse"), create("filler"));
+            zeroed.write_all_at(&[7; 300_000], 0).expect("write");
+            zeroed.sync_all().expect("fsync");
+            sparse.set_len(8 << 20).expect("truncate");
+            let mut filled = 0;
+            for step in [1 << 20, 4096] {
+                while rustix::fs::fallocate(&filler, FallocateFlags::empty(), filled, step).is_ok()
+                {
+                    filled += step;
+                }
+            }
+
+            let written = sparse.write_at(&vec![9; 8 << 20], 0);
+            assert!(!written.is_ok_and(|written| written == 8 << 20));
+            let result = rustix::fs::fallocate(&zeroed, FallocateFlags::ZERO_RANGE, 100, 32 << 20);
+            assert_eq!(result, Err(Errno::NOSPC));
+
+            // The pages of a failed write are dropped just after the call returns.
+            let read = |dir: &std::path::Path| fs::read(dir.join("sparse")).expect("read");
+            wait_for(PATIENCE, || {
+                (read(&pair.mounted()) == read(&pair.replica())).then_some(())
+            })
+            .expect("the mount returns data that was not stored");
+            drop((zeroed, sparse, filler));
+            fs::remove_file(pair.mounted().join("filler")).expect("remove");
+            let events = pair.primary().said_since(mark);
+            assert!(
+                !events.iter().any(|event| event.is_state("ALONE")),
+                "{events:?}"
+            );
+            pair.finish();
+        });
+    }
 }

@@ -1,0 +1,76 @@
+//! Invalidation of the kernel's page cache, in the cases where the kernel leaves stale pages.
+//!
+//! - An `O_DIRECT` write through native AIO or io_uring: pages that other processes read in the
+//!   meantime keep the old data (at least until Linux 6.18). They are dropped before the reply.
+//! - A failed `fallocate` that has zeroed part of its range: likewise dropped before the reply.
+//! - A failed or short buffered write: the pages keep data that was never stored. They are dropped
+//!   after the reply, because the writer may hold a page lock until then.
+//!
+//! Dropping a page waits for its lock, whose holder may be waiting for a READ or WRITE request.
+//! That cannot deadlock, because other threads serve and complete those requests, and the threads
+//! here hold no engine lock.
+
+use super::Bridge;
+use crate::id::ObjectId;
+use crate::limits::{INVALIDATION_QUEUE, INVALIDATION_THREADS};
+use crossbeam::channel::{Sender, unbounded};
+use std::sync::Arc;
+
+type Job = Box<dyn FnOnce(&Bridge) + Send>;
+
+/// A byte range of one file.
+#[derive(Clone, Copy)]
+pub(super) struct Pages {
+    pub id: ObjectId,
+    pub offset: u64,
+    pub length: u64,
+}
+
+impl Pages {
+    fn invalidate(self, bridge: &Bridge) {
+        bridge.invalidate(self.id, self.offset as i64, self.length as i64);
+    }
+}
+
+/// A pool of threads that drop cached pages.
+pub(super) struct Invalidator {
+    /// The kernel bounds the jobs that hold a request, and [`INVALIDATION_QUEUE`] the others.
+    jobs: Sender<Job>,
+}
+
+impl Invalidator {
+    pub(super) fn new(bridge: &Arc<Bridge>) -> std::io::Result<Invalidator> {
+        let (jobs, receiver) = unbounded::<Job>();
+        for number in 0..INVALIDATION_THREADS {
+            let (receiver, bridge) = (receiver.clone(), bridge.clone());
+            std::thread::Builder::new()
+                .name(format!("invalidate-{number}"))
+                .spawn(move || receiver.iter().for_each(|job| job(&bridge)))?;
+        }
+        Ok(Invalidator { jobs })
+    }
+
+    /// Drops `pages` and then calls `reply`. The request must not hold a page lock.
+    pub(super) fn before_reply(&self, pages: Pages, reply: impl FnOnce() + Send + 'static) {
+        self.submit(Box::new(move |bridge| {
+            pages.invalidate(bridge);
+            reply();
+        }));
+    }
+
+    /// Drops `pages` in the background. A request that may hold a page lock must be answered first
+    /// and by the caller, because every thread of the pool may be waiting for that lock.
+    pub(super) fn after_reply(&self, pages: Pages) {
+        if self.jobs.len() < INVALIDATION_QUEUE {
+            self.submit(Box::new(move |bridge| pages.invalidate(bridge)));
+        } else {
+            tracing::warn!(id = %pages.id, "the page cache may keep the data of a failed write");
+        }
+    }
+
+    fn submit(&self, job: Job) {
+        self.jobs
+            .send(job)
+            .expect("the threads run until the sender is dropped");
+    }
+}
