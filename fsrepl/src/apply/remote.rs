@@ -343,6 +343,12 @@ fn rename(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
             told("rename", objects.remove_leftovers(&*to, &new))?;
             told("rename", renamed())?;
         }
+        // A directory with a project quota accepts only files of its own project.
+        Err(Errno::XDEV) if rename.from.parent == ObjectId::NAMELESS => {
+            let file = told("rename", objects.live(op.object))?;
+            told("rename", flags::inherit_project(file.as_fd(), to.as_fd()))?;
+            told("rename", renamed())?;
+        }
         other => told("rename", other)?,
     }
     if let Some((replaced, Ok(Some(id)))) =

@@ -9,10 +9,11 @@ use super::names::{New, make_as};
 use super::staging::{Chunk, staging_name};
 use super::volume::{Caller, Done, Tracked, Volume};
 use crate::id::{ObjectId, Seq};
-use crate::objects::{OpenObject, credentials};
+use crate::objects::{OpenObject, credentials, flags};
 use crate::op::{Name, Op, kind};
 use crate::sys::{Sys, cstr};
 use rustix::fs::{AtFlags, Mode, OFlags, Stat};
+use rustix::io::Errno;
 use std::cell::Cell;
 use std::ffi::OsStr;
 use std::sync::Arc;
@@ -50,6 +51,12 @@ impl Volume {
         (parent, name): (ObjectId, &OsStr),
         done: impl FnOnce(Sys<Found>) + Send + 'static,
     ) {
+        // The link would be refused, and the secondary could not remove a staged copy with these flags.
+        let is_locked =
+            |file: Arc<OpenObject>| flags::get(&file).unwrap_or(0) & flags::LOCKING != 0;
+        if self.objects.live(id).is_ok_and(is_locked) {
+            return done(Err(Errno::PERM));
+        }
         if self.ongoing.nameless.load(SeqCst)
             && self.is_outside((parent, name)) == Ok(false)
             && self.stage_tmpfile(id) != Ok(true)

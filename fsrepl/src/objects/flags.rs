@@ -62,6 +62,18 @@ pub fn change(fd: BorrowedFd<'_>, wanted: u32) -> bool {
     sys::inode_flags(fd, sys::SET_FLAGS, &mut data).is_ok()
 }
 
+/// Gives `file` the project ID of `dir`, as if it had been created there.
+pub fn inherit_project(file: BorrowedFd<'_>, dir: BorrowedFd<'_>) -> Sys<()> {
+    /// The position of `fsx_projid` in `struct fsxattr`.
+    const PROJECT_ID: std::ops::Range<usize> = 12..16;
+    let _still = still();
+    let (mut of_file, mut of_dir) = ([0; 28], [0; 28]);
+    sys::inode_flags(dir, sys::GET_FSXATTR, &mut of_dir)?;
+    sys::inode_flags(file, sys::GET_FSXATTR, &mut of_file)?;
+    of_file[PROJECT_ID].copy_from_slice(&of_dir[PROJECT_ID]);
+    sys::inode_flags(file, sys::SET_FSXATTR, &mut of_file)
+}
+
 /// Does what an immutable or append-only object does not allow, and locks it again.
 pub fn unlocked<T>(live: &OpenObject, act: impl FnOnce() -> T) -> T {
     let _still = still();

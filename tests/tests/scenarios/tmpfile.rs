@@ -2,7 +2,7 @@
 //! the pair. Modes, owners and errors are also compared with a plain directory in `model.rs`.
 
 use crate::{LIMIT, WORK};
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, XattrFlags};
+use rustix::fs::{AtFlags, CWD, IFlags, Mode, OFlags, XattrFlags};
 use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::Write;
@@ -374,6 +374,43 @@ fn a_link_is_replicated_on_the_oldest_kernel_that_supports_it() {
         assert_eq!(nlink(&file), 1);
         assert_replica_has(&pair, "file", b"content");
         drop((exclusive, file));
+        pair.finish();
+    });
+}
+
+#[test]
+fn a_refused_link_of_an_immutable_file_keeps_the_pair_in_sync() {
+    scenario("tmpfile-immutable", LIMIT, |lab| {
+        let pair = Pair::in_sync(lab);
+        let (root, mark) = (pair.mounted(), pair.primary().mark());
+        for flag in [IFlags::IMMUTABLE, IFlags::APPEND] {
+            let file = tmpfile(&root, b"content");
+            let flags = rustix::fs::ioctl_getflags(&file).expect("get the flags");
+            rustix::fs::ioctl_setflags(&file, flags | flag).expect("set the flag");
+            assert_eq!(link(&file, &root.join("name")), Err(Errno::PERM));
+            rustix::fs::ioctl_setflags(&file, flags).expect("clear the flag");
+        }
+        pair.must_be_equal();
+        assert_never_degraded(&pair, mark);
+        pair.finish();
+    });
+}
+
+#[test]
+fn a_link_into_a_project_directory_keeps_the_pair_in_sync() {
+    scenario("tmpfile-project", LIMIT, |lab| {
+        let (a, b) = (lab.host("a"), lab.host("b"));
+        let [dir_a, dir_b] = [&a, &b].map(|host| host.small_disk("disk", "xfs", 320).join("data"));
+        let mut pair = Pair::on(lab, a, b, dir_a, dir_b);
+        pair.start();
+        let (project, mark) = (pair.mounted().join("project"), pair.primary().mark());
+        fs::create_dir(&project).expect("mkdir");
+        let on_host = pair.dir_a.join("project");
+        pair.a
+            .run(["chattr", "-p", "7", "+P", on_host.to_str().expect("UTF-8")]);
+        link(&tmpfile(&project, b"content"), &project.join("name")).expect("link");
+        assert_replica_has(&pair, "project/name", b"content");
+        assert_never_degraded(&pair, mark);
         pair.finish();
     });
 }
