@@ -200,7 +200,7 @@ impl Verify<'_> {
         self.progress.rechecked.fetch_add(1, Relaxed);
         let volume = self.volume;
         let held = volume.objects.locks.one(id);
-        if volume.objects.is_orphan(id) {
+        if volume.objects.is_orphan(id) || volume.objects.table.is_local(id) {
             return Ok(());
         }
         let pieces: Vec<Piece> = blocks

@@ -2,9 +2,13 @@
 
 use super::{Differences, How, Manner, Verify, VerifyError, VerifyProgress};
 use crate::apply::Wish;
-use crate::resync::Plan;
-use crate::resync::tests::act::{NOTHING, create, link, make, mkdir, put, set, write, xattr};
+use crate::id::Seq;
+use crate::op::{Answer, Query, Question};
+use crate::resync::tests::act::{
+    NOTHING, create, link, make, mkdir, put, remove, set, write, xattr,
+};
 use crate::resync::tests::pair::Pair;
+use crate::resync::{BulkChannel, Plan};
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;
@@ -287,4 +291,54 @@ fn it_stops_when_it_is_told_to() {
         Verify::new(&pair.here, stream, ask, Manner::default(), &progress, &stop).run()
     });
     assert!(matches!(outcome, Err(VerifyError::Stopped)));
+}
+
+/// Runs `action` just before the first request for content digests.
+struct BeforeContent<'a> {
+    channel: &'a mut dyn BulkChannel,
+    action: Option<&'a dyn Fn()>,
+}
+
+impl BulkChannel for BeforeContent<'_> {
+    fn send(&mut self, query: &Query, after: Seq) -> Result<(), String> {
+        let is_content = matches!(query.question, Question::Blocks { .. });
+        if let Some(action) = self.action.take_if(|_| is_content) {
+            action();
+        }
+        self.channel.send(query, after)
+    }
+
+    fn receive(&mut self) -> Result<Answer, String> {
+        self.channel.receive()
+    }
+}
+
+#[test]
+fn file_that_becomes_excluded_during_verify_is_not_a_difference() {
+    let mut pair = Pair::excluding(1024, &["/excluded"]);
+    put(&pair.here, "file", b"content").unwrap();
+    pair.session(Plan::everything(), &|| (), None).unwrap();
+    let exclude_file = || {
+        link(&pair.here, "file", "excluded").unwrap();
+        remove(&pair.here, "file").unwrap();
+    };
+    let (progress, stop) = (VerifyProgress::default(), AtomicBool::new(false));
+    let found = pair.asking(|stream, channel| {
+        let mut channel = BeforeContent {
+            channel,
+            action: Some(&exclude_file),
+        };
+        let found = Verify::new(
+            &pair.here,
+            stream,
+            &mut channel,
+            Manner::default(),
+            &progress,
+            &stop,
+        )
+        .run();
+        assert!(channel.action.is_none());
+        found
+    });
+    assert_eq!(found.unwrap().count, 0);
 }
