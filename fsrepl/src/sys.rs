@@ -550,6 +550,21 @@ pub fn tcp_flow(stream: &std::net::TcpStream) -> Sys<Flow> {
     })
 }
 
+/// Makes the C allocator map each allocation of 8 MiB or more separately, so that its pages use
+/// memory only when they are touched.
+///
+/// `fuser` allocates 16 MiB per thread, of which a request touches at most 1 MiB. By default, glibc
+/// raises its threshold when the first such buffer is freed, and may then clear the others eagerly.
+pub fn map_large_allocations() {
+    // SAFETY: `mallopt` takes two integers and locks the allocator itself.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 8 << 20);
+        // A fixed mapping threshold also freezes this one, whose default is only 128 KiB.
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 16 << 20);
+    }
+}
+
 /// Ends this process without running anything more, whatever its other threads hold.
 pub fn exit_now(code: i32) -> ! {
     // SAFETY: nothing of this process runs afterwards, so nothing can miss what was not cleaned up.

@@ -54,6 +54,7 @@ fn serve(bridge: Arc<Bridge>, connection: OwnedFd, dir: &Path) -> io::Result<Mou
     let top = statx(CWD, dir, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE)?;
     let device = format!("{}:{}", top.stx_dev_major, top.stx_dev_minor);
     let abort = abort_switch(top.stx_dev_minor);
+    sys::map_large_allocations();
     let mut config = Config::default();
     config.n_threads = Some(threads());
     config.clone_fd = true;
