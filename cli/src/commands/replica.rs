@@ -33,6 +33,10 @@ pub fn sync(args: &SyncArgs, global: &Global) -> Outcome {
         output::object(
             &json!({ "name": replica.name(), "synced": true, "nodes": nodes, "seconds": start.elapsed().as_secs_f64() }),
         );
+    } else if nodes < 2 {
+        crate::stream::line(
+            "understudy: warning: only this node was flushed, because no secondary is in sync; see `understudy status`",
+        );
     }
     Ok(())
 }

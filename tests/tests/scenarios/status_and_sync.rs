@@ -48,6 +48,12 @@ fn status_and_sync() {
                 pair.lose_secondary();
             }
         }
+        let output = command(&pair.a)
+            .args(["sync", "pair"])
+            .output()
+            .expect("run");
+        assert!(output.status.success());
+        assert!(String::from_utf8_lossy(&output.stderr).contains("only this node was flushed"));
         pair.secondary_returns();
         let unknown = command(&pair.a)
             .args(["sync", "nobody"])
