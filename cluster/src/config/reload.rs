@@ -56,9 +56,7 @@ impl fmt::Display for KeyChange {
             (TakesEffect::AfterRestart, true) => {
                 "takes effect when the daemons are restarted, which leaves modules alone"
             }
-            (TakesEffect::AfterSwap, _) => {
-                "takes effect on a node when its engine starts: swap, and swap back"
-            }
+            (TakesEffect::AfterSwap, _) => "takes effect when the module next starts on this node",
         };
         write!(f, "{}: {what}, {when}", self.key)
     }

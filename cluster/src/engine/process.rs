@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
@@ -30,6 +30,14 @@ const SILENT: (Duration, Duration) = (Duration::from_millis(2), Duration::from_m
 const AFTER_KILL: Duration = Duration::from_secs(5);
 /// The log of an engine is begun anew beyond this size, and the former one is kept: both lie in memory where the run directory does.
 const LOG_MOST: u64 = 1 << 20;
+
+/// Describes the exit of an engine that did not record a reason.
+fn describe_exit(status: ExitStatus) -> String {
+    if status.signal() == Some(libc::SIGSYS) {
+        return "a seccomp filter killed the engine; if it forbids io_uring, set transport = \"plain\"".into();
+    }
+    status.to_string()
+}
 
 /// How an engine ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -260,9 +268,9 @@ impl Engine {
                 Ok(None) => None,
                 Ok(Some(status)) if status.success() => Some(Ended::Clean),
                 // It had no time to say why, or no room.
-                Ok(Some(status)) => {
-                    Some(said().unwrap_or_else(|| Ended::Failed(Cause::Failed, status.to_string())))
-                }
+                Ok(Some(status)) => Some(
+                    said().unwrap_or_else(|| Ended::Failed(Cause::Failed, describe_exit(status))),
+                ),
                 Err(why) => Some(Ended::Failed(Cause::Failed, why.to_string())),
             },
             None if self.lives() => None,

@@ -173,7 +173,8 @@ impl Stop {
             Stop::Wire(WireError::Closed | WireError::Truncated) => {
                 ("the secondary closed the connection".into(), "peer_closed")
             }
-            Stop::Wire(why) => (format!("the connection failed: {why}"), "connection_lost"),
+            Stop::Wire(err @ WireError::Io(_)) => (err.to_string(), "connection_lost"),
+            Stop::Wire(err) => (format!("the connection failed: {err}"), "connection_lost"),
             Stop::Garbled(why) => (
                 format!("the secondary sent something that makes no sense: {why}"),
                 "protocol",
