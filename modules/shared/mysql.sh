@@ -45,7 +45,7 @@ find_server() {
     # The server never falls back to PATH, where the same name may belong to another product or version.
     # shellcheck disable=SC2086
     [ -z "$MYSQL_BIN" ] || in_program_directory $SERVER_PROGRAMS > /dev/null ||
-        fail "cannot find $PRODUCT's server ($SERVER_PROGRAMS) in $MYSQL_BIN: install it there, or correct MYSQL_BIN"
+        fail "cannot find $PRODUCT's server ($SERVER_PROGRAMS) in $MYSQL_BIN: install it there, or correct MYSQL_BIN in module.toml"
     # These are lists of words.
     # shellcheck disable=SC2086
     my_server=$(first_of $SERVER_PROGRAMS) || exit 1
@@ -199,11 +199,27 @@ check_directories() {
     done
 }
 
+# The `clients` check connects without logging in. The server counts that as a connection error, and
+# would block both nodes' addresses after max_connect_errors checks: about 8 minutes by default.
+allow_port_checks() {
+    [ "$(variable skip_networking)" = OFF ] && [ "$(variable skip_name_resolve)" = OFF ] &&
+        [ "$(variable host_cache_size)" != 0 ] || return 0
+    my_limit=$(variable max_connect_errors)
+    [ "${#my_limit}" -lt 10 ] || return 0
+    # Any value other than the default was chosen by the administrator.
+    if [ "$my_limit" = 100 ] && ask "SET GLOBAL max_connect_errors = 4294967295"; then
+        say "raised max_connect_errors, so that port checks do not make $PRODUCT block the nodes' addresses"
+    else
+        warn "$PRODUCT will block the nodes' addresses after $my_limit port checks. Set max_connect_errors = 4294967295 or skip_name_resolve under [mysqld]"
+    fi
+}
+
 check_settings() {
     my_variables=$(ask "SHOW GLOBAL VARIABLES; SHOW GLOBAL STATUS LIKE 'Innodb_redo_log_enabled'") || {
         warn "cannot ask $PRODUCT for its settings: durability is not checked. Allow root to log in through the socket, or name a file with user and password as MYSQL_LOGIN"
         return
     }
+    allow_port_checks
     weak innodb_flush_log_at_trx_commit 1 "the last acknowledged commits are lost in a failover"
     # In MySQL, DETECT_AND_RECOVER is another name for ON.
     [ "$(variable innodb_doublewrite)" = DETECT_AND_RECOVER ] ||
@@ -293,7 +309,11 @@ check_sql() {
             warn "$PRODUCT has no free connection: raise max_connections or close some"
             exit 0
             ;;
-        *"Access denied"*) fail "$PRODUCT answers and refuses the login: $my_said. Allow root through the socket, or name a file with user and password as MYSQL_LOGIN" ;;
+        # The server is alive. Neither a restart nor a failover would change the password.
+        *"ERROR 1045"* | *"ERROR 1698"*)
+            warn "$PRODUCT refused the login, so '$my_query' was not run. Set MYSQL_LOGIN to an option file with user and password"
+            exit 0
+            ;;
     esac
     fail "$PRODUCT: $my_said"
 }

@@ -85,6 +85,7 @@ test_both_flavors!(
     reports_dangerous_settings,
     reports_external_tables,
     reports_refused_login,
+    port_checks_do_not_block_the_nodes,
     user_cannot_become_root,
 );
 
@@ -187,19 +188,41 @@ fn reports_external_tables(mut database: Database<'_>) {
     database.start().silent_about("not replicated");
 }
 
+/// A refused login must not fail the check, which would restart a healthy server.
 fn reports_refused_login(mut database: Database<'_>) {
     database.start();
     database.sql("ALTER USER root@localhost IDENTIFIED BY 'secret'");
     database
         .rig
         .call("check-sql")
-        .must_fail()
-        .saying("refuses the login")
+        .must()
+        .saying("WARNING")
+        .saying("refused the login")
         .saying("MYSQL_LOGIN");
     let login = database.rig.host.dir.join("login");
     fs::write(&login, "[client]\nuser = root\npassword = secret\n").unwrap();
     database.rig.set("MYSQL_LOGIN", word(&login));
-    database.rig.call("check-sql").must();
+    database
+        .rig
+        .call("check-sql")
+        .must()
+        .silent_about("WARNING");
+    database.rig.call("stop").must();
+}
+
+/// With default settings, the server blocked both nodes after 100 runs of the `clients` check.
+fn port_checks_do_not_block_the_nodes(mut database: Database<'_>) {
+    let options = database.flavor.options().join(" ");
+    let options = options.replace("--skip-name-resolve", "--skip-networking=0");
+    database.rig.set("MYSQL_OPTIONS", &options);
+    database.start().saying("raised max_connect_errors");
+    assert_eq!(database.sql("SELECT @@max_connect_errors"), "4294967295");
+    database.start().silent_about("max_connect_errors");
+    database.sql("SET GLOBAL max_connect_errors = 7");
+    database
+        .start()
+        .saying("will block the nodes' addresses after 7 port checks");
+    assert_eq!(database.sql("SELECT @@max_connect_errors"), "7");
     database.rig.call("stop").must();
 }
 
