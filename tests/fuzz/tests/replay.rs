@@ -44,9 +44,7 @@ fn unprivileged_targets() {
 
 #[test]
 fn targets_that_need_root() {
-    if !rustix::process::geteuid().is_root() {
-        return testbed::skip("needs root");
-    }
+    testbed::require_root();
     replay(fuzz::targets().filter(|target| target.needs_root));
 }
 
