@@ -1,7 +1,7 @@
 //! Random histories of a pair: changes, faults, restarts and changes of role in an order that chance decides, each
 //! ending in sync and equal. One seed is one history.
 //!
-//! What has to be there afterwards is known twice: `tree` compares both nodes, and `app` compares with a plain
+//! Two checkers verify the result: `tree` compares both nodes, and `app` compares with a plain
 //! directory to which everything acknowledged was done as well, or, where power cuts took what was not flushed,
 //! with what was flushed.
 
