@@ -282,7 +282,11 @@ impl Follower {
             .lock()
             .as_ref()
             .and_then(|current| current.live.clone());
-        let Some(session) = live else { return };
+        // A session stays in `current` briefly after it has ended. Its primary can no longer be
+        // notified, so it gives no reason to record this copy as outdated.
+        let Some(session) = live.filter(|session| !session.is_over()) else {
+            return;
+        };
         session.fail("the secondary was stopped");
         // The primary closes the connection when it has recorded that it goes on alone.
         let until = Instant::now() + Duration::from_secs(2);
