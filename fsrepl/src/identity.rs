@@ -1,7 +1,13 @@
-//! Who a replica is: which set it belongs to, which history its data is at, what it was doing.
+//! The identity of a replica: its set, its generation and its durable state.
 //!
-//! Kept inside the data (`.understudy/identity`), so that identity and data roll back together
-//! and an unmounted disk is recognised as missing. The file's form is in `docs/formats.md`.
+//! It is stored inside the data (`.understudy/identity`), so that identity and data roll back
+//! together and an unmounted disk is recognised as missing. `docs/formats.md` describes the file.
+
+mod cache_marker;
+pub mod flags;
+mod state;
+
+pub use state::{Activity, Cache, ConflictCopy, ConflictScope, Origin, ReplicaState, Role, Side};
 
 use crate::limits::{IDENTITY_FILE, IDENTITY_HISTORY, IDENTITY_REPLACED, IDENTITY_TRIED};
 use crate::report::{Data, Failure, FailureKind};
@@ -16,22 +22,11 @@ use uuid::Uuid;
 pub use crate::objects::HIDDEN;
 pub(crate) const FILE: &str = "identity";
 const NEW: &str = "identity.new";
-const SCHEMA: u64 = 1;
+const SCHEMA: u64 = 2;
+/// The previous schema, which is still read: see [`flags`].
+const FLAGS_SCHEMA: u64 = 1;
 /// The file's size: room for every history, so that a later identity needs no more than the one before.
 const BLOCK: usize = 16 * 1024;
-
-/// What this replica did last.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Role {
-    /// Took writes of the application.
-    Primary,
-    /// Applied what it was sent.
-    Secondary,
-    /// Neither yet.
-    #[default]
-    None,
-}
 
 /// Who may begin the generation after the current one, in a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,19 +59,11 @@ pub struct Identity {
     pub base: Uuid,
     /// Former generations, newest first, at most [`IDENTITY_HISTORY`].
     pub history: Vec<Uuid>,
-    /// Last role.
-    pub role: Role,
-    /// What is known of the data.
-    pub data: Data,
-    /// The peer is recorded as outdated: this side went on without it.
-    pub peer_outdated: bool,
-    /// The session is open and in sync, so a crash may have left operations in flight.
-    pub in_sync_open: bool,
-    /// This node led last and answered flushes ahead of the secondary (`ack = async`): if it ended out of order, it may have what
-    /// nobody else has, although it did not go on alone.
-    #[serde(default)]
-    pub flushed_ahead: bool,
-    /// Boot during which `in_sync_open` was set.
+    /// The durable state. Change it only through its transitions.
+    pub state: ReplicaState,
+    /// Whether data must be preserved before the next resync.
+    pub conflict_copy: ConflictCopy,
+    /// The boot in which the node last began a generation, began a resync or became in sync.
     pub boot_id: String,
     /// Counts the checkpoints that both disks took part in, and never goes back: a disk that was put back in time
     /// is behind its peer's count.
@@ -87,10 +74,6 @@ pub struct Identity {
     pub session: u64,
     /// When the pair was last in sync (RFC 3339).
     pub last_sync: Option<String>,
-    /// This node went on without the peer: nobody else has what it acknowledged since. Ends before the peer may record
-    /// that it has everything.
-    #[serde(default)]
-    pub alone: bool,
     /// Those of `history` in which this node was the primary.
     #[serde(default)]
     pub led: Vec<Uuid>,
@@ -124,16 +107,12 @@ impl Identity {
             current: Uuid::new_v4(),
             base: Uuid::nil(),
             history: Vec::new(),
-            role: Role::None,
-            data: Data::Uptodate,
-            peer_outdated: false,
-            in_sync_open: false,
-            flushed_ahead: false,
+            state: ReplicaState::Uptodate(Activity::SyncSource(Origin::Complete)),
+            conflict_copy: ConflictCopy::NotRequired,
             boot_id: String::new(),
             checkpoint: 0,
             session: 0,
             last_sync: None,
-            alone: true,
             led: Vec::new(),
             intent: None,
             tried: Vec::new(),
@@ -146,32 +125,89 @@ impl Identity {
 
     /// The replica that `sender`'s data is copied into: same set, but the node's own id, and no
     /// generation (nil) until the copy is complete ([`Identity::adopt`]).
-    pub fn join(sender: &Identity, name: &str) -> Identity {
+    pub fn join(sender: &Identity, name: &str, boot: &str) -> Identity {
         Identity {
             set: sender.set,
             name: name.to_owned(),
             current: Uuid::nil(),
-            role: Role::Secondary,
-            data: Data::Inconsistent,
-            alone: false,
+            state: ReplicaState::Inconsistent(Cache::Intact),
+            boot_id: boot.to_owned(),
             right: Right::Peer,
             ..Identity::create(name)
         }
     }
 
-    /// Both replicas are equal and on their disks, in boot `boot`: change tracking counts from here.
-    pub fn now_in_sync(&mut self, boot: String) {
+    /// Returns the data state that `status` reports.
+    pub fn data(&self) -> Data {
+        self.state.data()
+    }
+
+    /// Records that both replicas are equal and flushed. Change tracking counts from here.
+    pub fn now_in_sync(&mut self, side: Side, boot: String) {
         self.base = self.current;
-        self.data = Data::Uptodate;
-        self.peer_outdated = false;
-        self.in_sync_open = true;
+        self.state = ReplicaState::in_sync(side);
         self.boot_id = boot;
     }
 
-    /// The machine went down while the pair was in sync: what was acknowledged from memory may be missing here.
-    /// `boot` is the boot of today.
+    /// Returns the state as of boot `boot`. No page cache survives a reboot.
+    pub fn state_in(&self, boot: &str) -> ReplicaState {
+        if self.boot_id == boot {
+            self.state
+        } else {
+            self.state.lose_cache()
+        }
+    }
+
+    /// Returns true if the copy lost its page cache while the pair was in sync, so that writes
+    /// acknowledged from memory may be missing. `boot` is the current boot ID.
     pub fn lost_power(&self, boot: &str) -> bool {
-        self.in_sync_open && self.boot_id != boot
+        matches!(
+            self.state_in(boot).activity(),
+            Some(Activity::Mirrored(_, Cache::Lost))
+        )
+    }
+
+    /// Records a clean close. Call it only after the session has ended and a flush has succeeded.
+    pub fn close_after_flush(&mut self) {
+        self.state = self.state.close_after_flush();
+    }
+
+    /// Records that a flush of the file system of `root` has failed.
+    ///
+    /// The change applies in memory and to later loads even if it cannot be written, which is
+    /// likely on a failing disk.
+    pub fn record_failed_flush(&mut self, root: impl AsFd) {
+        if self.state.cache() != Some(Cache::Intact) {
+            return;
+        }
+        self.state = self.state.lose_cache();
+        if let Err(err) = self.store(root) {
+            tracing::warn!(%err, "cannot record the failed flush on disk");
+        }
+    }
+
+    /// Requires a conflict copy of at least `scope` before the next resync, unless an operator has
+    /// waived it.
+    pub fn require_conflict_copy(&mut self, scope: ConflictScope) {
+        self.conflict_copy = match self.conflict_copy {
+            ConflictCopy::NotRequired => ConflictCopy::Required {
+                scope,
+                session: self.session,
+            },
+            ConflictCopy::Required {
+                scope: previous,
+                session,
+            } => ConflictCopy::Required {
+                scope: scope.max(previous),
+                session,
+            },
+            ConflictCopy::Waived => ConflictCopy::Waived,
+        };
+    }
+
+    /// Returns true if a resync must not begin because a conflict copy is outstanding.
+    pub fn needs_conflict_copy(&self) -> bool {
+        matches!(self.conflict_copy, ConflictCopy::Required { .. })
     }
 
     /// Wants to begin `next`. An intent that is there already stays: it may have been granted.
@@ -198,15 +234,13 @@ impl Identity {
     pub fn superseded(&mut self) {
         self.give_up();
         self.right = Right::Peer;
-        if self.data == Data::Uptodate {
-            self.data = Data::Outdated;
-        }
+        self.state = self.state.outdate();
     }
 
     /// Begins `next` in boot `boot`: the peer does not follow any more. `superseded`: generations that were claimed and given
     /// up for it, so that nobody takes them for a rival's.
     pub fn begin(&mut self, next: Uuid, superseded: &[Uuid], boot: String) {
-        let led = self.role == Role::Primary;
+        let led = self.state.role() == Role::Primary;
         let former = std::mem::replace(&mut self.current, next);
         let own = self
             .tried
@@ -225,14 +259,24 @@ impl Identity {
         history.truncate(IDENTITY_HISTORY);
         self.history = history;
         self.forget_led();
-        self.role = Role::Primary;
-        self.data = Data::Uptodate;
+        self.state = self.state.begin_generation();
+        // The data now belongs to the surviving history. If this history loses later, the new
+        // obligation must cover everything that the old one covered.
+        if let ConflictCopy::Required {
+            scope: ConflictScope::Everything,
+            ..
+        } = std::mem::take(&mut self.conflict_copy)
+        {
+            self.counts_no_more();
+        }
         self.right = Right::Here;
-        self.alone = true;
-        self.peer_outdated = true;
-        self.in_sync_open = false;
         self.boot_id = boot;
         self.settle();
+    }
+
+    /// Records that an operator chose this copy with `--accept`. Call it after [`Identity::begin`].
+    pub fn mark_forced(&mut self) {
+        self.state = self.state.force();
     }
 
     /// These generations of another history are past: an operator chose this one.
@@ -245,34 +289,31 @@ impl Identity {
         self.history.splice(0..0, new);
         self.history.truncate(IDENTITY_HISTORY);
         self.forget_led();
+        self.mark_forced();
     }
 
-    /// The primary's half of getting in sync, before the secondary may record that it is: from here on the secondary may
-    /// have what is acknowledged.
-    pub fn close_in(&mut self, boot: String) {
-        self.alone = false;
+    /// Records the primary's half of becoming in sync. This must be durable before the secondary
+    /// records its half, because from then on the secondary may be promoted.
+    pub fn close_in(&mut self, side: Side, boot: String) {
+        self.state = self.state.begin_mirroring(side);
         self.right = Right::Here;
-        self.in_sync_open = true;
         self.boot_id = boot;
     }
 
-    /// The secondary did not come so far: it was never told that it has everything.
-    pub fn open_again(&mut self) {
-        self.alone = true;
-        self.in_sync_open = false;
-    }
-
-    /// A session with a primary begins: until its end the data is torn.
+    /// Records that a session with a primary begins. The data is inconsistent until the resync ends.
+    ///
+    /// While a conflict copy is outstanding, the replica only becomes outdated: its data is still
+    /// complete, and nothing may be applied to it.
     pub fn follow(&mut self, boot: String) {
-        self.give_up();
-        if self.role == Role::Primary && !self.current.is_nil() {
+        self.superseded();
+        if self.needs_conflict_copy() {
+            return;
+        }
+        if self.state.role() == Role::Primary && !self.current.is_nil() {
             self.led.push(self.current);
         }
-        self.role = Role::Secondary;
-        self.data = Data::Inconsistent;
-        self.right = Right::Peer;
-        self.alone = false;
-        self.in_sync_open = false;
+        self.state = self.state_in(&boot).begin_receiving();
+        self.conflict_copy = ConflictCopy::NotRequired;
         self.boot_id = boot;
     }
 
@@ -285,12 +326,10 @@ impl Identity {
     /// The state from before an unfinished resync from a primary at `follows` is there again: older than what that one
     /// has, and no dirty log reaches back to a point in which both were equal.
     pub fn put_back(&mut self, follows: Uuid) {
-        self.data = Data::Outdated;
+        self.state = ReplicaState::rolled_back();
         self.base = Uuid::nil();
         self.yielded_to = Some(follows);
         self.right = Right::Peer;
-        self.alone = false;
-        self.in_sync_open = false;
     }
 
     /// The other node has a new disk: the one it had is refused from now on, and what is tracked since both were equal says
@@ -323,7 +362,6 @@ impl Identity {
         self.history.truncate(IDENTITY_HISTORY);
         self.forget_led();
         self.right = Right::Peer;
-        self.alone = false;
         self.refuse_for_good(&sender.replaced);
         self.settle();
     }
@@ -343,9 +381,19 @@ impl Identity {
     }
 
     /// Reads the identity of the replica rooted at `root`; `None` when it has none.
+    ///
+    /// The returned state accounts for a reboot or a remount since the file was written.
     pub fn load(root: impl AsFd) -> Result<Option<Identity>, Failure> {
         match read(root.as_fd()) {
-            Ok(bytes) => decode(&bytes).map(Some),
+            Ok(bytes) => {
+                let (mut identity, schema) = decode(&bytes)?;
+                identity.state = identity.state_in(&boot_id().unwrap_or_default());
+                // Versions that wrote the previous schema did not set the marker.
+                if schema != FLAGS_SCHEMA && cache_marker::is_missing(root.as_fd()) {
+                    identity.state = identity.state.lose_cache();
+                }
+                Ok(Some(identity))
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(Failure::new(
                 FailureKind::Failed,
@@ -359,6 +407,12 @@ impl Identity {
     /// Writes it: after a return the new one is on stable storage, after a crash one of the two is
     /// there and whole. `root` must be open for reading (not `O_PATH`).
     pub fn store(&self, root: impl AsFd) -> Result<(), Failure> {
+        // If the write fails, the previous file stays in effect. The marker is therefore cleared
+        // before the write and set only after it.
+        let cache = self.state.cache();
+        if cache == Some(Cache::Lost) {
+            cache_marker::set(root.as_fd(), false);
+        }
         write(root.as_fd(), &encode(self)).map_err(|error| {
             Failure::new(
                 FailureKind::Failed,
@@ -366,7 +420,11 @@ impl Identity {
                 error.to_string(),
                 "the directory must be writable and have room",
             )
-        })
+        })?;
+        if cache == Some(Cache::Intact) {
+            cache_marker::set(root.as_fd(), true);
+        }
+        Ok(())
     }
 }
 
@@ -477,7 +535,8 @@ fn encode(identity: &Identity) -> Vec<u8> {
     line
 }
 
-fn decode(bytes: &[u8]) -> Result<Identity, Failure> {
+/// Returns the identity and the schema in which it was written.
+fn decode(bytes: &[u8]) -> Result<(Identity, u64), Failure> {
     let damaged = |why: &str| {
         Failure::new(
             FailureKind::Failed,
@@ -505,7 +564,7 @@ fn decode(bytes: &[u8]) -> Result<Identity, Failure> {
     }
     let version: Version =
         serde_json::from_slice(line).map_err(|_| damaged("it names no schema"))?;
-    if version.schema != SCHEMA {
+    if ![FLAGS_SCHEMA, SCHEMA].contains(&version.schema) {
         return Err(Failure::new(
             FailureKind::Refused,
             "cannot use the replica",
@@ -516,10 +575,14 @@ fn decode(bytes: &[u8]) -> Result<Identity, Failure> {
             "use the version of understudy that wrote it, or a newer one",
         ));
     }
-    let mut identity: Identity =
-        serde_json::from_slice(line).map_err(|error| damaged(&error.to_string()))?;
+    let parsed = if version.schema == FLAGS_SCHEMA {
+        serde_json::from_slice::<flags::IdentityFlags>(line).map(Identity::from)
+    } else {
+        serde_json::from_slice(line)
+    };
+    let mut identity = parsed.map_err(|error| damaged(&error.to_string()))?;
     identity.history.truncate(IDENTITY_HISTORY);
-    Ok(identity)
+    Ok((identity, version.schema))
 }
 
 #[cfg(test)]
@@ -571,9 +634,87 @@ mod tests {
                 blake3::hash(line.as_bytes()).to_hex()
             )
         };
-        decode(sealed(1).as_bytes()).unwrap();
-        let failure = decode(sealed(2).as_bytes()).unwrap_err();
+        decode(sealed(SCHEMA).as_bytes()).unwrap();
+        let failure = decode(sealed(SCHEMA + 1).as_bytes()).unwrap_err();
         assert_eq!(failure.kind, FailureKind::Refused);
+    }
+
+    #[test]
+    fn files_of_schema_1_are_read() {
+        use {Activity::*, ReplicaState::*};
+        let id = "11111111-1111-4111-8111-111111111111";
+        let load = |role: &str, data: &str, flags: &[&str]| {
+            let mut value = serde_json::json!({
+                "schema": 1, "set": id, "name": "n", "node": id, "current": id, "history": [],
+                "role": role, "data": data, "peer_outdated": false, "in_sync_open": false,
+                "boot_id": boot_id().unwrap(), "checkpoint": 3, "last_sync": null,
+            });
+            flags.iter().for_each(|&flag| value[flag] = true.into());
+            let line = format!("{value}\n");
+            let seal = blake3::hash(line.as_bytes()).to_hex();
+            let temp = tempfile::tempdir().unwrap();
+            let file = format!("{line}{{\"blake3\":\"{seal}\"}}\n");
+            write(root(&temp), file.as_bytes()).unwrap();
+            Identity::load(root(&temp)).unwrap().unwrap().state
+        };
+        assert_eq!(
+            load("primary", "uptodate", &["alone", "peer_outdated"]),
+            Uptodate(Alone(Origin::Complete))
+        );
+        assert_eq!(
+            load("primary", "outdated", &["in_sync_open", "flushed_ahead"]),
+            Outdated(Mirrored(Side::AsyncPrimary, Cache::Intact))
+        );
+        assert_eq!(
+            load("secondary", "uptodate", &["in_sync_open", "flushed_ahead"]),
+            Uptodate(Mirrored(Side::Secondary, Cache::Intact))
+        );
+        assert_eq!(
+            load("primary", "uptodate", &[]),
+            Uptodate(Clean(Role::Primary))
+        );
+        assert_eq!(
+            load("secondary", "inconsistent", &[]),
+            Inconsistent(Cache::Intact)
+        );
+    }
+
+    #[test]
+    fn a_missing_cache_marker_is_noticed_and_then_remembered() {
+        let temp = tempfile::tempdir().unwrap();
+        let (root, boot) = (root(&temp), boot_id().unwrap());
+        let load = || Identity::load(&root).unwrap().unwrap();
+        let mut identity = Identity::create("n");
+        identity.close_in(Side::Primary, boot.clone());
+        identity.store(&root).unwrap();
+        assert!(!load().lost_power(&boot));
+        cache_marker::set(root.as_fd(), false);
+        assert!(load().lost_power(&boot));
+        load().store(&root).unwrap();
+        cache_marker::set(root.as_fd(), true);
+        assert!(load().lost_power(&boot));
+    }
+
+    #[test]
+    fn a_replica_stays_complete_until_its_conflict_copy_is_made_or_waived() {
+        let mut identity = Identity::create("n");
+        identity.require_conflict_copy(ConflictScope::Everything);
+        identity.require_conflict_copy(ConflictScope::Changes);
+        identity.follow("boot".into());
+        assert_eq!(identity.data(), Data::Outdated);
+        let (scope, session) = (ConflictScope::Everything, 0);
+        assert_eq!(
+            identity.conflict_copy,
+            ConflictCopy::Required { scope, session }
+        );
+        identity.conflict_copy = ConflictCopy::Waived;
+        identity.require_conflict_copy(ConflictScope::Changes);
+        identity.follow("boot".into());
+        assert_eq!(
+            (identity.data(), identity.conflict_copy),
+            (Data::Inconsistent, ConflictCopy::NotRequired),
+            "a waiver applies to one resync"
+        );
     }
 
     #[test]
@@ -600,7 +741,7 @@ mod tests {
     #[test]
     fn a_replaced_peer_is_refused_for_good_by_all_that_follow() {
         let mut survivor = Identity::create("a");
-        let old = Identity::join(&survivor, "b");
+        let old = Identity::join(&survivor, "b", "boot");
         survivor.peer = old.node;
         survivor.base = survivor.current;
         survivor.replace_peer();
@@ -614,7 +755,7 @@ mod tests {
             [old.node],
             "saying it again changes nothing"
         );
-        let mut new = Identity::join(&survivor, "b");
+        let mut new = Identity::join(&survivor, "b", "boot");
         assert!(new.replaced.is_empty());
         new.adopt(&survivor);
         assert_eq!(
@@ -632,7 +773,7 @@ mod tests {
     #[test]
     fn a_joining_replica_has_its_own_node_and_the_senders_set() {
         let sender = Identity::create("a");
-        let mut local = Identity::join(&sender, "b");
+        let mut local = Identity::join(&sender, "b", "boot");
         assert_eq!(local.set, sender.set);
         assert_ne!(local.node, sender.node);
         assert_ne!(local.current, sender.current);

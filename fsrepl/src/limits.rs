@@ -270,6 +270,10 @@ pub const UNDERNEATH_PATHS: usize = 20;
 pub const ESTIMATE_OBJECTS: usize = 1_000_000;
 /// Kept trees may take one part in this many of the free space at the time.
 pub const KEPT_SHARE: u64 = 2;
+/// A failed conflict copy is attempted again after this time.
+pub const CONFLICT_COPY_RETRY: Duration = Duration::from_secs(60);
+/// It is attempted sooner if the free space has grown by this many bytes.
+pub const CONFLICT_COPY_RETRY_SPACE: u64 = 1 << 20;
 /// Bytes of a kept tree's manifest.
 pub const KEPT_MANIFEST: u64 = 1024 * 1024;
 /// Trees that may be kept one after the other before a directory is empty: more only while somebody writes into it.

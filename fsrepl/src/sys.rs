@@ -448,6 +448,24 @@ pub fn syncfs(fd: impl AsFd) -> Sys<()> {
     check(unsafe { libc::syncfs(fd.as_fd().as_raw_fd()) }).map(drop)
 }
 
+/// `F_GET_RW_HINT` and `F_SET_RW_HINT` from `linux/fcntl.h`.
+const GET_WRITE_HINT: libc::c_int = 1035;
+const SET_WRITE_HINT: libc::c_int = 1036;
+
+/// Returns the write lifetime hint of an inode. `fd` must not be an `O_PATH` descriptor.
+pub fn write_hint(fd: BorrowedFd<'_>) -> Sys<u64> {
+    let mut hint = 0u64;
+    // SAFETY: the kernel writes one `u64` through the pointer, which is valid during the call.
+    check(unsafe { libc::fcntl(fd.as_raw_fd(), GET_WRITE_HINT, &raw mut hint) })?;
+    Ok(hint)
+}
+
+/// Sets the write lifetime hint of an inode, which the kernel keeps in memory only.
+pub fn set_write_hint(fd: BorrowedFd<'_>, hint: u64) -> Sys<()> {
+    // SAFETY: the kernel reads one `u64` through the pointer, which is valid during the call.
+    check(unsafe { libc::fcntl(fd.as_raw_fd(), SET_WRITE_HINT, &raw const hint) }).map(drop)
+}
+
 /// Has the disk begin with what is dirty in the first `length` bytes of a file. Promises nothing, and takes no error away from a later flush.
 pub fn start_writeback(fd: impl AsFd, length: u64) -> Sys<()> {
     // SAFETY: touches no memory.

@@ -250,18 +250,23 @@ application can be started on it.
   Put back what a copy was before a resync that is cut off for good: understudy kept data restore
 
 While a resync makes a copy that was whole into a newer one, what it changes is saved. When the other server
-is lost before the end, the copy can be made again what it was: outdated, but whole.";
+is lost before the end, the copy can be made again what it was: outdated, but whole.
+
+  Let a resync proceed although its conflict copy does not fit: understudy kept data waive
+
+A resync waits until the data that only the secondary has is preserved. `waive` discards that data
+permanently. Copy what you need from the secondary's directory first.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = KEPT_EXAMPLES)]
 pub struct KeptArgs {
-    /// The replica [default: all], then `export ID DIR` to copy one, `remove ID` to remove it, or `restore`
-    #[arg(value_name = "[NAME] [export ID DIR | remove ID | restore", num_args = 0..=4)]
+    /// The replica [default: all], then `export ID DIR` to copy one, `remove ID` to remove it, `restore` or `waive`
+    #[arg(value_name = "[NAME] [export ID DIR | remove ID | restore | waive", num_args = 0..=4)]
     pub words: Vec<String>,
-    /// `restore`: on this node [default: this one]
+    /// The node for `restore` [default: this one] or `waive` [default: the secondary]
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
-    /// `restore`: only say whether it can be done
+    /// For `restore` and `waive`: only report whether it can be done
     #[arg(long)]
     pub dry_run: bool,
 }

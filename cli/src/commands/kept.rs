@@ -2,7 +2,7 @@
 
 use crate::args::{Global, KeptArgs};
 use crate::engine::Request;
-use crate::engine::api::{Confirmed, Exported, Kept, KeptTree, PutBack};
+use crate::engine::api::{Confirmed, Exported, Kept, KeptTree, PutBack, Waived};
 use crate::model::{ClusterStatus, ModuleStatus};
 use crate::{engine, node, output, render, replica};
 use cluster::api::{self, Forwarded, ToEngine};
@@ -24,15 +24,16 @@ pub fn run(args: &KeptArgs, global: &Global) -> Outcome {
     match words[..] {
         [] => list(None, global),
         [name, "restore"] => restore(name, args, global),
+        [name, "waive"] => waive(name, args, global),
         ["remove", id] => remove(None, id, global),
         ["export", id, to] => export(None, id, to, global),
         [name, "export", id, to] => export(Some(name), id, to, global),
-        [name] if !["remove", "export"].contains(&name) => list(Some(name), global),
+        [name] if !["remove", "export", "waive"].contains(&name) => list(Some(name), global),
         [name, "remove", id] => remove(Some(name), id, global),
         _ => Err(Failure::new(
             FailureKind::Usage,
             "cannot tell what to do",
-            "`kept` takes a replica's name, and `remove ID`, `export ID DIR` or `restore`",
+            "`kept` takes a replica's name, and `remove ID`, `export ID DIR`, `restore` or `waive`",
             "see `understudy kept --help`",
         )),
     }
@@ -237,6 +238,48 @@ fn restore(name: &str, args: &KeptArgs, global: &Global) -> Outcome {
         ));
     }
     Ok(())
+}
+
+/// Allows a blocked resync to proceed without its conflict copy.
+fn waive(name: &str, args: &KeptArgs, global: &Global) -> Outcome {
+    let (dry_run, mut last_error) = (args.dry_run, None);
+    let is_chosen = |keeper: &Keeper| args.node.is_none() || keeper.node() == args.node.as_deref();
+    // Only the secondary can have an outstanding copy.
+    for keeper in keepers(Some(name), &cluster(global)?, global)?
+        .into_iter()
+        .filter(is_chosen)
+    {
+        match keeper.ask::<Waived>(Request::KeptWaive { dry_run }, global) {
+            Ok(Waived { waived: true, .. }) => {}
+            Ok(_) => continue,
+            Err(err) => {
+                last_error = Some(err);
+                continue;
+            }
+        }
+        let node = keeper.node().unwrap_or("this node");
+        if global.json {
+            let node = keeper.node();
+            output::object(&json!({ "module": name, "node": node, "dry_run": dry_run }));
+        } else if dry_run {
+            output::line(&format!(
+                "the resync of {name} would discard the data that only {node} has; nothing was changed"
+            ));
+        } else {
+            output::line(&format!(
+                "the resync of {name} will now discard the data that only {node} has"
+            ));
+        }
+        return Ok(());
+    }
+    Err(last_error.unwrap_or_else(|| {
+        Failure::new(
+            FailureKind::Refused,
+            format!("cannot waive a conflict copy of {name}"),
+            "no resync is waiting for one",
+            format!("run `understudy status {name}` to see the current state"),
+        )
+    }))
 }
 
 fn list(name: Option<&str>, global: &Global) -> Outcome {

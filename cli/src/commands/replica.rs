@@ -435,7 +435,7 @@ fn open(record: &Record, args: &ReleaseArgs, global: &Global) -> Result<Offline,
 }
 
 fn data(offline: &Offline) -> Option<Data> {
-    offline.identity().map(|identity| identity.data)
+    offline.identity().map(|identity| identity.data())
 }
 
 fn tell_released(event: &str, words: &str, record: &Record, global: &Global) {

@@ -1,17 +1,20 @@
-//! What a node's data is, as it knows itself and as the data plane has recorded it, and how that knowledge changes. Every change here is
-//! on disk before anything is said or done because of it.
+//! The summary of a replica that failover decisions use and that daemons exchange.
+//!
+//! A [`Replica`] is derived from the durable [`Identity`] and never modified directly.
 
 mod elect;
+#[cfg(test)]
+mod fixture;
 mod group;
 #[cfg(test)]
 mod tests;
 
 pub use elect::{Candidate, Leader, NoLeader, Relation, elect, relation};
-pub use fsrepl::node::identity::{Right, Role};
+pub use fsrepl::node::identity::{Identity, Right, Role, Side};
 pub use fsrepl::report::Data;
 pub use group::together;
 
-use fsrepl::node::identity::Identity;
+use fsrepl::node::identity::Activity;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -81,16 +84,6 @@ impl Default for Replica {
 }
 
 impl Replica {
-    /// The good side at the very first start: nobody else has data of this set.
-    pub fn first(generation: Generation) -> Replica {
-        let mut replica = Replica {
-            data: Data::Uptodate,
-            ..Replica::default()
-        };
-        replica.commit(generation, &[]);
-        replica
-    }
-
     /// Whether `generation` is this data's, now or in the past.
     pub fn knows(&self, generation: Generation) -> bool {
         self.current == Some(generation)
@@ -113,128 +106,6 @@ impl Replica {
         self.tried.iter().copied().chain(self.intent).collect()
     }
 
-    /// Wants to begin `next`. An intent that is there already stays: it may have been granted.
-    pub fn intend(&mut self, next: Generation) -> Generation {
-        *self.intent.get_or_insert(next)
-    }
-
-    /// Gives up an intent: whoever grants it later grants nothing.
-    pub fn give_up(&mut self) {
-        if let Some(intent) = self.intent.take() {
-            self.tried.push(intent);
-            let surplus = self.tried.len().saturating_sub(TRIED);
-            self.tried.drain(..surplus);
-        }
-    }
-
-    /// The peer goes on as `next`, and this node does not.
-    pub fn yield_to(&mut self, next: Generation) {
-        self.give_up();
-        self.yielded_to = Some(next);
-        self.right = Right::Peer;
-        if self.data == Data::Uptodate {
-            self.data = Data::Outdated;
-        }
-    }
-
-    /// Another history has won, as the quorum or the peer says.
-    pub fn superseded(&mut self) {
-        self.give_up();
-        self.right = Right::Peer;
-        if self.data == Data::Uptodate {
-            self.data = Data::Outdated;
-        }
-    }
-
-    /// Begins `next`, which was granted. `superseded`: generations that were claimed and given up for it.
-    pub fn commit(&mut self, next: Generation, superseded: &[Generation]) {
-        let led = self.role == Role::Primary;
-        let mut history: Vec<Past> = Vec::with_capacity(self.history.len() + 2);
-        let own = self
-            .tried
-            .iter()
-            .copied()
-            .chain(self.intent)
-            .filter(|&own| own != next);
-        history.extend(
-            superseded
-                .iter()
-                .copied()
-                .chain(own)
-                .map(|generation| Past {
-                    generation,
-                    led: false,
-                }),
-        );
-        history.extend(self.current.map(|generation| Past { generation, led }));
-        history.append(&mut self.history);
-        history.truncate(HISTORY);
-        self.history = history;
-        self.current = Some(next);
-        self.data = Data::Uptodate;
-        self.role = Role::Primary;
-        self.right = Right::Here;
-        self.alone = true;
-        self.settle();
-    }
-
-    /// A session with the primary begins: until its end the data is torn.
-    pub fn follow(&mut self) {
-        self.give_up();
-        self.data = Data::Inconsistent;
-        self.right = Right::Peer;
-        self.clean = false;
-        self.alone = false;
-    }
-
-    /// The primary's half of getting in sync, before the secondary may record that it is: from here on the secondary may
-    /// have what is acknowledged.
-    pub fn close_in(&mut self) {
-        self.alone = false;
-        self.clean = false;
-        self.right = Right::Here;
-    }
-
-    /// The secondary's half: it has everything of `sender`.
-    pub fn adopt(&mut self, sender: &Replica) {
-        let led = |generation: Generation| {
-            let own = self
-                .history
-                .iter()
-                .any(|past| past.generation == generation && past.led);
-            own || self.current == Some(generation) && self.role == Role::Primary
-        };
-        let past = |past: &Past| Past {
-            generation: past.generation,
-            led: led(past.generation),
-        };
-        self.history = sender.history.iter().map(past).take(HISTORY).collect();
-        self.current = sender.current;
-        self.data = Data::Uptodate;
-        self.role = Role::Secondary;
-        self.right = Right::Peer;
-        self.alone = false;
-        self.settle();
-    }
-
-    fn settle(&mut self) {
-        self.intent = None;
-        self.tried.clear();
-        self.yielded_to = None;
-        self.clean = false;
-        self.whole = true;
-        self.rebooted = false;
-    }
-
-    /// The host was started anew. `durable`: everything that was acknowledged is on this disk (`ack = "disk"`).
-    pub fn reboot(&mut self, durable: bool) {
-        self.rebooted = true;
-        // Alone, nobody else has more, whatever was lost.
-        self.whole &= self.alone || self.clean || durable;
-    }
-}
-
-impl Replica {
     /// The replica of `identity` in boot `boot`. `durable`: what is acknowledged is on the disk (`ack = "disk"`).
     pub fn of(identity: &Identity, boot: &str, durable: bool) -> Replica {
         let current = Some(identity.current).filter(|generation| !generation.is_nil());
@@ -248,11 +119,11 @@ impl Replica {
             data: if current.is_none() {
                 Data::Inconsistent
             } else {
-                identity.data
+                identity.data()
             },
-            role: identity.role,
-            alone: identity.alone,
-            clean: !identity.in_sync_open && !identity.alone && identity.data == Data::Uptodate,
+            role: identity.state.role(),
+            alone: identity.state.is_alone(),
+            clean: matches!(identity.state.activity(), Some(Activity::Clean(_))),
             whole: durable || !identity.lost_power(boot),
             rebooted: identity.boot_id != boot,
             intent: identity.intent,

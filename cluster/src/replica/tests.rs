@@ -214,65 +214,14 @@ fn seen(identity: &Identity) -> Replica {
     Replica::of(identity, BOOT, false)
 }
 
-/// What the data plane records is what the decisions were proved with: every step leads to the same replica.
+/// Both nodes used to count as the primary of the last common generation, so the node with the
+/// lower ID won a split brain.
 #[test]
-fn both_planes_take_the_same_steps() {
-    let mut primary = Identity::create("p");
-    let first = primary.current;
-    primary.begin(first, &[], BOOT.into());
-    let mut one = Replica::first(first);
-    assert_eq!(seen(&primary), one);
-
-    let mut secondary = Identity::join(&primary, "s");
-    secondary.follow(BOOT.into());
-    let mut two = Replica::default();
-    two.follow();
-    assert_eq!(seen(&secondary).current, None);
-
-    primary.close_in(BOOT.into());
-    one.close_in();
-    assert_eq!(seen(&primary), one);
-    secondary.adopt(&primary);
-    secondary.now_in_sync(BOOT.into());
-    two.adopt(&one);
-    assert_eq!(
-        seen(&secondary),
-        Replica {
-            clean: false,
-            ..two.clone()
-        }
-    );
-    primary.now_in_sync(BOOT.into());
-    assert_eq!(seen(&primary), one);
-
-    let (lost, next) = (Uuid::new_v4(), Uuid::new_v4());
-    secondary.right = Right::Quorum;
-    two.right = Right::Quorum;
-    secondary.intend(next);
-    two.intend(next);
-    assert_eq!(seen(&secondary), two);
-    primary.intend(lost);
-    primary.yield_to(next);
-    one.intend(lost);
-    one.yield_to(next);
-    assert_eq!(seen(&primary), one);
-    secondary.begin(next, &[lost], BOOT.into());
-    two.commit(next, &[lost]);
-    assert_eq!(seen(&secondary), two);
-
-    primary.follow(BOOT.into());
-    one.follow();
-    secondary.close_in(BOOT.into());
-    two.close_in();
-    primary.adopt(&secondary);
-    primary.now_in_sync(BOOT.into());
-    one.adopt(&two);
-    assert_eq!(seen(&primary), one);
-    assert!(
-        one.history
-            .iter()
-            .any(|past| past.generation == first && past.led)
-    );
+fn a_promoted_secondary_did_not_lead_the_previous_generation() {
+    let (mut primary, mut secondary) = pair();
+    primary.commit(generation(2), &[]);
+    secondary.commit(generation(3), &[]);
+    leads(&secondary, &primary, true, Leader::Peer);
 }
 
 #[test]
@@ -282,15 +231,14 @@ fn a_power_cut_in_sync_is_remembered() {
         Replica::of(&identity, "other", false).whole,
         "alone, nobody has more"
     );
-    identity.close_in(BOOT.into());
-    identity.now_in_sync(BOOT.into());
+    identity.close_in(Side::Primary, BOOT.into());
     assert!(seen(&identity).whole);
     assert!(!Replica::of(&identity, "other", false).whole);
     assert!(
         Replica::of(&identity, "other", true).whole,
         "acknowledged is on the disk"
     );
-    identity.in_sync_open = false;
+    identity.close_after_flush();
     assert!(
         Replica::of(&identity, "other", false).whole,
         "left in order"

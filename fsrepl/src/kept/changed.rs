@@ -3,7 +3,7 @@
 
 use super::aside::weigh;
 use super::copy::{self, CopyError, names};
-use super::{Budget, Keeping, Manifest};
+use super::{Budget, Keeping, Manifest, Provenance};
 use crate::activity_log::{Aspect, DirtySet, Level};
 use crate::apply::{Exclude, HIDDEN};
 use crate::id::ObjectId;
@@ -16,7 +16,6 @@ use rustix::fs::{AtFlags, statat};
 use rustix::io::Errno;
 use std::ffi::{CStr, CString};
 use std::io;
-use uuid::Uuid;
 
 /// What is to be kept: inode numbers, because that is what a walk meets.
 #[derive(Default)]
@@ -48,14 +47,14 @@ pub fn keep_changes(
     objects: &Objects,
     hidden: &OwnedFd,
     (dirty, exclude): (&DirtySet, &Exclude),
-    (generation, reason): (Uuid, &str),
+    provenance: Provenance<'_>,
     budget: Budget,
 ) -> Result<Option<Manifest>, io::Error> {
     credentials::as_root();
-    let mut keeping = Keeping::begin(hidden, generation, budget)?;
+    let mut keeping = Keeping::begin(hidden, provenance.generation, budget)?;
     copy::attributes(objects.root(), keeping.tree())?;
     match copy_changes(objects, dirty, exclude, &mut keeping) {
-        Ok(renamed_in) => keeping.finish(generation, reason, renamed_in, dirty.is_everything()),
+        Ok(renamed_in) => keeping.finish(provenance, renamed_in, dirty.is_everything()),
         Err(why) => {
             keeping.give_up()?;
             Err(match why {
@@ -250,6 +249,15 @@ mod tests {
     use crate::kept::{list, remove, tidy};
     use std::fs;
     use std::os::unix::fs::MetadataExt;
+    use uuid::Uuid;
+
+    fn provenance(generation: Uuid) -> Provenance<'static> {
+        Provenance {
+            generation,
+            session: None,
+            reason: "diverged",
+        }
+    }
 
     /// A tree with objects known by id, the last of them `floor`.
     fn known(root: &std::path::Path, paths: &[&str]) -> (Objects, Vec<ObjectId>) {
@@ -309,7 +317,7 @@ mod tests {
             &objects,
             &hidden,
             (&dirty, &Exclude::default()),
-            (generation, "diverged"),
+            provenance(generation),
             budget,
         )
         .unwrap()
@@ -354,7 +362,7 @@ mod tests {
             &objects,
             &hidden,
             (&dirty, &Exclude::default()),
-            (Uuid::new_v4(), "diverged"),
+            provenance(Uuid::new_v4()),
             Budget::of(4096),
         )
         .unwrap_err();
@@ -381,7 +389,7 @@ mod tests {
                 &objects,
                 &hidden,
                 (&clean, &Exclude::default()),
-                (Uuid::new_v4(), ""),
+                provenance(Uuid::new_v4()),
                 Budget::of(1 << 20)
             )
             .unwrap(),
@@ -391,7 +399,7 @@ mod tests {
             &objects,
             &hidden,
             (&DirtySet::everything(), &Exclude::default()),
-            (Uuid::new_v4(), ""),
+            provenance(Uuid::new_v4()),
             Budget::of(1 << 20),
         )
         .unwrap()

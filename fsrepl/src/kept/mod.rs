@@ -88,6 +88,9 @@ pub struct Manifest {
     pub reason: String,
     /// The generation that was given up.
     pub generation: Uuid,
+    /// The session whose obligation this copy fulfils, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session: Option<u64>,
     /// Files, links and devices in it.
     pub files: u64,
     /// Directories in it.
@@ -105,6 +108,17 @@ pub struct Manifest {
     /// How far a move has come: it is finished by the next session, and never removed by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<Moving>,
+}
+
+/// The fields of a [`Manifest`] that state where a conflict copy comes from.
+#[derive(Clone, Copy, Debug)]
+pub struct Provenance<'a> {
+    /// The generation of the copied data, or nil if the data belongs to none.
+    pub generation: Uuid,
+    /// The session whose obligation the copy fulfils, if any.
+    pub session: Option<u64>,
+    /// Why the copy was made, for the operator.
+    pub reason: &'a str,
 }
 
 /// Steps of moving a directory's content aside.
@@ -185,6 +199,7 @@ impl Keeping {
             time: humantime::format_rfc3339_millis(SystemTime::now()).to_string(),
             reason: reason.to_owned(),
             generation,
+            session: None,
             files: self.budget.files,
             directories: self.budget.directories,
             bytes: self.budget.bytes,
@@ -198,8 +213,7 @@ impl Keeping {
     /// Makes it durable and lists it. With nothing in it, it goes and `None` is given.
     fn finish(
         self,
-        generation: Uuid,
-        reason: &str,
+        provenance: Provenance<'_>,
         renamed_in: Vec<String>,
         whole: bool,
     ) -> io::Result<Option<Manifest>> {
@@ -217,7 +231,8 @@ impl Keeping {
             renamed_in,
             newest_files,
             whole,
-            ..self.manifest(generation, reason)
+            session: provenance.session,
+            ..self.manifest(provenance.generation, provenance.reason)
         };
         crate::sys::syncfs(&self.tree)?;
         manifest.store(&self.home)?;
@@ -283,6 +298,7 @@ fn read(home: &OwnedFd, id: &CStr) -> io::Result<Option<Manifest>> {
             time: String::new(),
             reason: format!("its manifest cannot be read: {why}"),
             generation: Uuid::nil(),
+            session: None,
             files: 0,
             directories: 0,
             bytes: 0,

@@ -1,7 +1,7 @@
 //! Whether a receiver may take a sender's data, and what has to be compared then: one table over the generations
 //! of both. In words: docs/generations.md. Clocks decide nothing.
 
-use super::identity::{Identity, Role};
+use super::identity::{ConflictScope, Identity, Origin, Role};
 use crate::replica::Compare;
 use crate::report::Data;
 
@@ -22,7 +22,7 @@ pub struct Local {
     pub has_data: bool,
     /// Its machine went down while the pair was in sync.
     pub lost_power: bool,
-    /// Its machine went down since a copy into it began.
+    /// It lost its page cache since a copy into it began.
     pub rebooted: bool,
 }
 
@@ -31,8 +31,8 @@ pub struct Local {
 pub enum GivesUp {
     /// Nothing of its own.
     Nothing,
-    /// What it changed since both were equal.
-    Changes,
+    /// Data of the same set that the sender may lack. It needs a conflict copy.
+    Conflict(ConflictScope),
     /// Everything that is in the directory.
     Everything,
 }
@@ -128,7 +128,17 @@ pub fn decide(sender: &Sender<'_>, local: &Local, discard_local: bool) -> Admiss
         .identity
         .as_ref()
         .map_or(Compare::Content, |own| tracking(sender.identity, own));
-    match (relation(sender.identity, local), discard_local) {
+    let relation = relation(sender.identity, local);
+    let preserving = |admission| {
+        let scope = conflict(
+            sender.identity,
+            local,
+            relation == Relation::Diverged,
+            tracked,
+        );
+        give_up(scope.map_or(GivesUp::Nothing, GivesUp::Conflict), admission)
+    };
+    match (relation, discard_local) {
         (Relation::Replaced, _) => refuse(
             "replaced",
             "this disk was replaced: the other node goes on with another one in its place",
@@ -166,23 +176,16 @@ pub fn decide(sender: &Sender<'_>, local: &Local, discard_local: bool) -> Admiss
             "the sender's machine went down while both were in sync, and this node's did not: acknowledged changes may be here only",
             "run `understudy mount` on this node and `understudy receive` on the other",
         ),
-        (Relation::Same, _) => accept(
+        (Relation::Same, _) => preserving(accept(
             "same_generation",
             words("the same generation on both sides", tracked),
             tracked,
-        ),
-        (Relation::Older, _) if has_surplus(local) => {
-            let reason = words(
-                "the sender went on alone, and what was flushed here and had not arrived there is kept aside",
-                tracked,
-            );
-            give_up(GivesUp::Changes, accept("local_outdated", reason, tracked))
-        }
-        (Relation::Older, _) => accept(
+        )),
+        (Relation::Older, _) => preserving(accept(
             "local_outdated",
             words("the sender went on alone", tracked),
             tracked,
-        ),
+        )),
         (Relation::Newer, _) => refuse(
             "local_newer",
             "this node's data is newer: it went on alone after the sender's",
@@ -194,7 +197,7 @@ pub fn decide(sender: &Sender<'_>, local: &Local, discard_local: bool) -> Admiss
                 "what this node changed alone is given up by --discard-local",
                 tracked,
             );
-            give_up(GivesUp::Changes, accept("local_discarded", reason, tracked))
+            preserving(accept("local_discarded", reason, tracked))
         }
         (Relation::Foreign | Relation::Unmarked, true) => {
             let reason = "the local data is kept aside and given up by --discard-local";
@@ -230,21 +233,47 @@ fn words(reason: &str, compare: Compare) -> String {
     }
 }
 
-/// Whether this node surely has all that was acknowledged in its generation.
+/// Returns true if the receiver is known to have every write acknowledged in its generation.
 fn holds_more(local: &Local) -> bool {
-    let followed = local
-        .identity
-        .as_ref()
-        .is_some_and(|own| own.in_sync_open && own.data == Data::Uptodate);
-    followed && !local.lost_power
-}
-
-/// Whether this node may hold what it had answered a flush for and its secondary never got.
-fn has_surplus(local: &Local) -> bool {
     local
         .identity
         .as_ref()
-        .is_some_and(|own| own.flushed_ahead && own.role == Role::Primary && own.in_sync_open)
+        .is_some_and(|own| own.state.has_all_mirrored_writes() && own.data() == Data::Uptodate)
+        && !local.lost_power
+}
+
+/// Returns what the receiver must preserve because the sender may lack it.
+///
+/// `has_diverged` is true if neither history continues the other. A receiver that is merely behind
+/// needs no copy, because the sender's history contains all of its writes.
+fn conflict(
+    sender: &Identity,
+    local: &Local,
+    has_diverged: bool,
+    compare: Compare,
+) -> Option<ConflictScope> {
+    let own = local.identity.as_ref()?;
+    // An inconsistent copy dealt with its obligation before its resync began.
+    if own.set != sender.set || own.data() == Data::Inconsistent {
+        return None;
+    }
+    let has_all_writes = own.state.has_all_mirrored_writes() && !local.lost_power;
+    let sender_may_lack_writes = match sender.state.origin() {
+        Origin::Complete => false,
+        Origin::LostCache => has_all_writes,
+        // The operator may also have chosen a disk that was restored from an old image.
+        Origin::Forced => has_all_writes || compare != Compare::Changed,
+    };
+    if !(has_diverged || sender_may_lack_writes || own.state.has_unreplicated_writes()) {
+        return None;
+    }
+    // A secondary's activity log does not name the writes that it received.
+    let is_tracked = compare == Compare::Changed && own.state.role() == Role::Primary;
+    Some(if is_tracked {
+        ConflictScope::Changes
+    } else {
+        ConflictScope::Everything
+    })
 }
 
 /// What the dirty logs of both sides are good for. They name everything in which the replicas differ if both
@@ -302,7 +331,7 @@ fn refuse(reason_code: &'static str, reason: &str, cure: &str) -> Admission {
 
 #[cfg(test)]
 mod tests {
-    use super::super::identity::Role;
+    use super::super::identity::Side;
     use super::*;
     use uuid::Uuid;
 
@@ -320,14 +349,11 @@ mod tests {
 
     /// A pair in sync: `(sender, receiver)`.
     fn pair() -> (Identity, Identity) {
-        let mut sender = Identity {
-            role: Role::Primary,
-            ..Identity::create("s")
-        };
-        let mut receiver = Identity::join(&sender, "r");
+        let mut sender = Identity::create("s");
+        let mut receiver = Identity::join(&sender, "r", BOOT);
         receiver.adopt(&sender);
-        receiver.now_in_sync(BOOT.into());
-        sender.now_in_sync(BOOT.into());
+        receiver.now_in_sync(Side::Secondary, BOOT.into());
+        sender.now_in_sync(Side::Primary, BOOT.into());
         (sender, receiver)
     }
 
@@ -382,6 +408,73 @@ mod tests {
         }
     }
 
+    /// Returns the conflict copy that `receiver` must make for `sender`.
+    fn conflict_of(sender: &Identity, receiver: &Identity) -> Option<ConflictScope> {
+        match ask(sender, &local(receiver), false) {
+            Admission::Accept {
+                gives_up: GivesUp::Conflict(scope),
+                ..
+            } => Some(scope),
+            Admission::Accept { .. } => None,
+            refused => panic!("{refused:?}"),
+        }
+    }
+
+    #[test]
+    fn a_copy_that_is_merely_behind_is_not_preserved() {
+        let (mut primary, mut secondary) = pair();
+        let crashed = primary.clone();
+        alone(&mut primary);
+        assert_eq!(conflict_of(&primary, &secondary), None);
+        alone(&mut secondary);
+        assert_eq!(conflict_of(&secondary, &crashed), None);
+    }
+
+    #[test]
+    fn writes_acknowledged_alone_are_preserved_even_without_change_tracking() {
+        let (mut primary, mut secondary) = pair();
+        alone(&mut primary);
+        secondary.begin(Uuid::new_v4(), &[primary.current], BOOT.into());
+        let scope = conflict_of(&secondary, &primary);
+        assert_eq!(scope, Some(ConflictScope::Changes));
+        primary.counts_no_more();
+        let scope = conflict_of(&secondary, &primary);
+        assert_eq!(scope, Some(ConflictScope::Everything));
+    }
+
+    #[test]
+    fn an_intact_secondary_is_preserved_if_the_primary_started_without_its_cache() {
+        let (mut primary, mut secondary) = pair();
+        primary.state = primary.state.lose_cache();
+        alone(&mut primary);
+        let scope = conflict_of(&primary, &secondary);
+        assert_eq!(scope, Some(ConflictScope::Everything));
+        secondary.state = secondary.state.lose_cache();
+        assert_eq!(conflict_of(&primary, &secondary), None);
+    }
+
+    #[test]
+    fn a_newer_copy_is_preserved_if_an_operator_chose_an_old_disk_image() {
+        let (mut primary, mut secondary) = pair();
+        let mut image = secondary.clone();
+        alone(&mut primary);
+        secondary.adopt(&primary);
+        primary.now_in_sync(Side::Primary, BOOT.into());
+        primary.close_after_flush();
+        image.begin(Uuid::new_v4(), &[primary.current], BOOT.into());
+        image.mark_forced();
+        let scope = conflict_of(&image, &primary);
+        assert_eq!(scope, Some(ConflictScope::Everything));
+    }
+
+    #[test]
+    fn a_cleanly_stopped_secondary_refuses_a_sender_that_lost_its_cache() {
+        let (mut primary, mut secondary) = pair();
+        primary.state = primary.state.lose_cache();
+        secondary.close_after_flush();
+        refuses(&primary, local(&secondary), false, "sender_lost_power");
+    }
+
     #[test]
     fn empty_accepts() {
         let (sender, _) = pair();
@@ -418,10 +511,10 @@ mod tests {
             "local_empty",
             Compare::Attributes,
         );
-        let mut new = Identity::join(&sender, "r");
+        let mut new = Identity::join(&sender, "r", BOOT);
         new.adopt(&sender);
-        new.now_in_sync(BOOT.into());
-        sender.now_in_sync(BOOT.into());
+        new.now_in_sync(Side::Secondary, BOOT.into());
+        sender.now_in_sync(Side::Primary, BOOT.into());
         accepts(
             &sender,
             local(&new),
@@ -511,7 +604,7 @@ mod tests {
     #[test]
     fn after_a_clean_end_a_reboot_means_nothing() {
         let (mut sender, receiver) = pair();
-        sender.in_sync_open = false;
+        sender.close_after_flush();
         sender.boot_id = "an earlier boot".into();
         accepts(
             &sender,
@@ -584,7 +677,7 @@ mod tests {
         );
         // Until it was in sync.
         receiver.adopt(&sender);
-        receiver.now_in_sync(BOOT.into());
+        receiver.now_in_sync(Side::Secondary, BOOT.into());
         accepts(
             &sender,
             local(&receiver),
@@ -607,7 +700,7 @@ mod tests {
             Compare::Changed,
         );
         // A resync that was not finished leaves the point where it was.
-        receiver.data = Data::Inconsistent;
+        receiver.state = receiver.state.begin_receiving();
         accepts(
             &sender,
             local(&receiver),
@@ -616,7 +709,7 @@ mod tests {
             Compare::Changed,
         );
         // In sync with another replica meanwhile.
-        sender.now_in_sync(BOOT.into());
+        sender.now_in_sync(Side::Primary, BOOT.into());
         alone(&mut sender);
         accepts(
             &sender,
@@ -632,7 +725,7 @@ mod tests {
         let (mut sender, mut receiver) = pair();
         alone(&mut sender);
         receiver.adopt(&sender);
-        receiver.now_in_sync(BOOT.into());
+        receiver.now_in_sync(Side::Secondary, BOOT.into());
         accepts(
             &sender,
             local(&receiver),
@@ -659,7 +752,7 @@ mod tests {
         receiver.follow(BOOT.into());
         receiver.put_back(sender.current);
         assert_eq!(
-            (receiver.data, receiver.current, receiver.yielded_to),
+            (receiver.data(), receiver.current, receiver.yielded_to),
             (Data::Outdated, before, Some(sender.current))
         );
         accepts(
@@ -680,7 +773,7 @@ mod tests {
                 "local_discarded",
                 Compare::Content
             ),
-            GivesUp::Changes
+            GivesUp::Conflict(ConflictScope::Changes)
         );
     }
 
@@ -728,7 +821,7 @@ mod tests {
                 "local_discarded",
                 Compare::Changed
             ),
-            GivesUp::Changes
+            GivesUp::Conflict(ConflictScope::Changes)
         );
     }
 
@@ -745,8 +838,7 @@ mod tests {
     #[test]
     fn an_unfinished_first_copy_goes_on() {
         let (mut sender, _) = pair();
-        let mut joined = Identity::join(&sender, "r");
-        joined.boot_id = BOOT.into();
+        let mut joined = Identity::join(&sender, "r", BOOT);
         alone(&mut sender);
         accepts(
             &sender,
@@ -853,12 +945,12 @@ mod tests {
                         let other = &mut disks[1 - one];
                         other.identity.adopt(&sender);
                         other.identity.checkpoint = sender.checkpoint + 1;
-                        other.identity.now_in_sync(BOOT.into());
+                        other.identity.now_in_sync(Side::Secondary, BOOT.into());
                         other.counts_since = now;
                         equal_at = now;
                         if below(5) > 0 {
                             disks[one].identity.checkpoint += 1;
-                            disks[one].identity.now_in_sync(BOOT.into());
+                            disks[one].identity.now_in_sync(Side::Primary, BOOT.into());
                             disks[one].counts_since = now;
                         }
                     }

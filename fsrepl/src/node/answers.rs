@@ -2,7 +2,7 @@
 
 use super::api::{
     DONE, Holding, Kept, KeptTree, Lag, Recorded, Renewed, Request, Resync, ResyncPhase, SCHEMA,
-    Status, Synced, VerifyStopped, View, say,
+    Status, Synced, VerifyStopped, View, Waived, say,
 };
 use super::change::Change;
 use super::estimate::estimate;
@@ -93,6 +93,10 @@ pub(super) fn primary(shared: &Arc<Shared>, request: Request) -> Result<Value, F
             repair,
             Manner { direct, max_rate },
         )?),
+        Request::KeptWaive { .. } => say(Waived {
+            schema: SCHEMA,
+            waived: false,
+        }),
         Request::VerifyLook {} => say(shared.verify.look()?),
         Request::VerifyStop {} => say(VerifyStopped {
             schema: SCHEMA,
@@ -325,7 +329,7 @@ fn sync(shared: &Arc<Shared>) -> Result<Synced, Failure> {
         (shared.volume.objects.table.floor(), 0),
         sender,
     );
-    crate::sys::syncfs(&shared.root).map_err(|why| failed(why.to_string()))?;
+    shared.flush().map_err(|why| failed(why.to_string()))?;
     match answered.recv_timeout(crate::limits::SYNC_PATIENCE) {
         Ok(Ok(())) => Ok(Synced {
             schema: SCHEMA,

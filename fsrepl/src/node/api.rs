@@ -76,6 +76,11 @@ pub enum Request {
         #[serde(default)]
         dry_run: bool,
     },
+    /// Allows the resync to proceed without an outstanding conflict copy: [`Waived`].
+    KeptWaive {
+        #[serde(default)]
+        dry_run: bool,
+    },
     /// Both copies are compared from now on: [`VerifyStatus`], as the next two.
     Verify {
         #[serde(default)]
@@ -152,6 +157,7 @@ pub struct View {
     #[serde(default)]
     pub kept: Vec<KeptTree>,
     /// What the replica is; of several directories, the first.
+    #[serde(default, with = "crate::identity::flags::on_control_socket")]
     pub identity: Option<Identity>,
     /// The same of all directories: made by who asks several engines.
     #[serde(skip)]
@@ -377,6 +383,14 @@ pub struct PutBack {
     pub put_back: Option<Restored>,
 }
 
+/// The response to [`Request::KeptWaive`].
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Waived {
+    pub schema: u32,
+    /// True if a conflict copy was outstanding.
+    pub waived: bool,
+}
+
 /// To [`Request::Sync`].
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Synced {
@@ -403,6 +417,7 @@ pub struct Renewed {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Recorded {
     pub schema: u32,
+    #[serde(default, with = "crate::identity::flags::on_control_socket")]
     pub identity: Option<Identity>,
 }
 
@@ -499,6 +514,15 @@ fn worst<T>(answers: &[(String, T)], weight: impl Fn(&T) -> u8) -> usize {
 impl Together for Confirmed {
     fn together(_: Vec<(String, Confirmed)>) -> Confirmed {
         Confirmed { schema: SCHEMA }
+    }
+}
+
+impl Together for Waived {
+    fn together(answers: Vec<(String, Waived)>) -> Waived {
+        Waived {
+            schema: SCHEMA,
+            waived: answers.iter().any(|(_, one)| one.waived),
+        }
     }
 }
 

@@ -119,7 +119,7 @@ mod tests {
             (None, vec![first], Some(second))
         );
         assert_eq!(
-            (identity.data, identity.right),
+            (identity.data(), identity.right),
             (Data::Outdated, Right::Peer)
         );
     }

@@ -2,9 +2,10 @@
 
 mod admit;
 mod keepalive;
+mod preserve;
 
 use super::change::Change;
-use super::identity::{Identity, boot_id};
+use super::identity::{Identity, Side, boot_id};
 use super::options::ReceiveOptions;
 use super::registry::Registry;
 use super::status::StatusCell;
@@ -46,8 +47,6 @@ struct Current {
     incarnation: Uuid,
     floor: ObjectId,
     compare: Compare,
-    /// What this node changed alone is given up.
-    loses: bool,
     /// There once the connection is established.
     live: Option<Arc<Session>>,
     /// The connection on which it asks: it ends with the session, however silently the primary went.
@@ -79,6 +78,7 @@ pub(super) struct Follower {
     /// Whom this node does not talk to, and why: told once.
     unwanted: Mutex<Option<(IpAddr, String)>>,
     refusals: Quiet,
+    failed_copy: Mutex<Option<preserve::FailedCopy>>,
     pub(super) ending: AtomicBool,
     left: AtomicBool,
     /// The state from before a resync is being put back: nobody is let in meanwhile.
@@ -97,9 +97,7 @@ impl Follower {
         registry: Registry,
         report: Reporter,
     ) -> Arc<Follower> {
-        let data = identity
-            .as_ref()
-            .map_or(Data::Inconsistent, |identity| identity.data);
+        let data = identity.as_ref().map_or(Data::Inconsistent, Identity::data);
         let line = StateLine {
             state: State::Wait,
             data,
@@ -124,6 +122,7 @@ impl Follower {
             failing: Mutex::new(None),
             unwanted: Mutex::new(None),
             refusals: Quiet::default(),
+            failed_copy: Mutex::default(),
             ending: AtomicBool::new(false),
             left: AtomicBool::new(false),
             putting_back: AtomicBool::new(false),
@@ -153,11 +152,39 @@ impl Follower {
             std::thread::sleep(Duration::from_millis(1));
         }
         self.keep_ids();
-        crate::sys::syncfs(&self.root).map_err(|why| why.to_string())
+        if let Err(err) = crate::sys::syncfs(&self.root) {
+            self.flush_failed();
+            return Err(format!("cannot flush {}: {err}", self.dir.display()));
+        }
+        if self.has_unflushed_writes()
+            && let Err(err) = self.store(Identity::close_after_flush)
+        {
+            tracing::warn!(%err, "cannot record the flush; a reboot will count as a power cut");
+        }
+        Ok(())
+    }
+
+    /// Returns true if acknowledged writes may be in the page cache only.
+    fn has_unflushed_writes(&self) -> bool {
+        self.identity()
+            .is_some_and(|own| own.state.close_after_flush() != own.state)
+    }
+
+    /// Prepares for the engine's exit. A copy that was in sync is flushed, so that it keeps its
+    /// precedence over a crashed primary even if this node is rebooted.
+    pub fn close(&self) {
+        if self.is_sealed() {
+            return;
+        }
+        if !self.has_unflushed_writes() {
+            self.keep_ids();
+        } else if let Err(err) = self.seal() {
+            tracing::error!(%err, "cannot close the replica cleanly");
+        }
     }
 
     /// Whoever leads here next knows every object by the id that it had: file servers' clients hold handles of them.
-    pub fn keep_ids(&self) {
+    fn keep_ids(&self) {
         let Some(objects) = self.objects.lock().clone() else {
             return;
         };
@@ -258,7 +285,7 @@ impl Follower {
         self.identity
             .lock()
             .as_ref()
-            .map_or(Data::Inconsistent, |identity| identity.data)
+            .map_or(Data::Inconsistent, Identity::data)
     }
 
     fn store(&self, change: impl FnOnce(&mut Identity)) -> Result<(), String> {
@@ -301,7 +328,7 @@ impl Follower {
 
     /// The primary was told that this node does not follow any more: it goes on without it.
     fn record_outdated(&self) {
-        if let Err(why) = self.store(|identity| identity.data = Data::Outdated) {
+        if let Err(why) = self.store(|identity| identity.state = identity.state.outdate()) {
             tracing::error!(%why, "could not record that this copy is outdated");
         }
     }
@@ -326,7 +353,7 @@ impl Follower {
         let (link, receiver) =
             transport::open(stream, self.options.transport, ReaderThread::Fixed)?;
         let objects = self.objects()?;
-        let (timeout, exclude, from, loses) = {
+        let (timeout, exclude, from, compare) = {
             let current = self.current.lock();
             let Some(current) = current.as_ref() else {
                 return Ok(());
@@ -336,7 +363,7 @@ impl Follower {
                 current.timeout,
                 current.exclude.clone(),
                 current.from,
-                current.loses,
+                current.compare,
             )
         };
         rollback::keep_on(&objects, &self.hidden);
@@ -362,7 +389,7 @@ impl Follower {
         let pulse = keepalive::start(self.clone(), session.clone(), timeout)?;
         let times = start_times(session.clone())?;
         let reader = FrameReader::new(receiver, established.opener);
-        let ended = match self.keep_what_loses(&session, &exclude, loses) {
+        let ended = match self.keep_what_loses(&session, &exclude, compare) {
             Ok(()) => session.serve(reader, &self.hidden, exclude),
             Err(why) => session.decline(reader, &why),
         };
@@ -441,8 +468,12 @@ impl Follower {
             }
         };
         tracing::warn!(changed = found.changed, paths = ?found.paths, "changed while nobody held the directory: undone by the next session");
-        if keep && let Err(why) = self.keep_underneath(&keys) {
-            tracing::error!(%why, "and it cannot be kept aside");
+        if keep && let Err(err) = self.preserve_out_of_band_changes(&keys) {
+            return tracing::error!(
+                %err,
+                "files modified out of band cannot be preserved and are not reverted; \
+                 repair the file system, then run `understudy verify`"
+            );
         }
         // Held: a session that becomes in sync meanwhile empties the marks, these included.
         let mut underneath = self.underneath.lock();
@@ -671,7 +702,7 @@ impl Keeper for Follower {
         self.store(|identity| {
             identity.adopt(&sender);
             identity.checkpoint = sender.checkpoint + 1;
-            identity.now_in_sync(boot);
+            identity.now_in_sync(Side::Secondary, boot);
             identity.last_sync = Some(super::answers::rfc3339(std::time::SystemTime::now()));
         })?;
         rollback::drop_kept(self.objects.lock().as_deref(), &self.hidden);
@@ -699,7 +730,14 @@ impl Keeper for Follower {
         self.activity_log
             .raise_floor(floor)
             .map_err(|why| why.to_string())?;
-        self.store(|identity| identity.in_sync_open = false)
+        self.store(Identity::close_after_flush)
+    }
+
+    fn flush_failed(&self) {
+        if let Some(identity) = self.identity.lock().as_mut() {
+            identity.record_failed_flush(&self.root);
+        }
+        self.status.changed();
     }
 }
 

@@ -1,6 +1,6 @@
 //! The primary: from the command line to a mounted, replicated directory, and back.
 
-use super::identity::{Identity, Role, boot_id};
+use super::identity::{Activity, Cache, Identity, Side, boot_id};
 use super::mount::{failed, open_hidden, take_over, unmount, volume};
 use super::options::{Ack, MountOptions, Outcome};
 use super::over::{Mended, Over, ReadOnlyCover};
@@ -72,8 +72,18 @@ fn replicate(
     let registry = Registry::new(&options.places.state);
     let found = Identity::load(tree)?;
     registry.check(tree.path(), found.as_ref().map(|identity| identity.set))?;
-    let identity = may_lead(options, found)?;
+    let mut identity = may_lead(options, found)?;
+    // An engine that was killed may have left writes in the page cache that the disk rejects.
+    if identity.state.cache() == Some(Cache::Intact)
+        && let Err(err) = crate::sys::syncfs(tree)
+    {
+        tracing::error!(%err, "cannot flush the replicated directory; its unflushed writes may be lost");
+        identity.record_failed_flush(tree);
+    }
     let lost_power = identity.lost_power(&boot_id().map_err(|why| failed(&options.dir, why))?);
+    if options.ack == Ack::Disk {
+        identity.state = identity.state.disregard_lost_cache();
+    }
     if lost_power && options.alone {
         tracing::warn!(
             "this machine went down while both replicas were equal: what was acknowledged and not yet flushed may be missing here and be on \
@@ -141,9 +151,12 @@ fn replicate(
         bulk: Mutex::default(),
         verify: Default::default(),
     });
-    shared.store_identity(|identity| {
-        (identity.role, identity.flushed_ahead) = (Role::Primary, options.ack == Ack::Async)
-    })?;
+    match &options.clustered {
+        // One write changes the state and the generation: an outdated or inconsistent copy is never
+        // recorded as up to date in its old generation.
+        Some(clustered) => shared.begin(&clustered.begin)?,
+        None => shared.store_identity(|_| ())?,
+    }
     registry.remember(&options.name, tree.path(), shared.identity.lock().set)?;
     let answering = shared.clone();
     let control = control::Control::start(&options.places.run, &options.name, move |request| {
@@ -211,11 +224,8 @@ fn may_lead(options: &MountOptions, found: Option<Identity>) -> Result<Identity,
         return Ok(first);
     };
     // Outdated data that nothing newer followed may lead again; the cluster knows. Half a copy takes an operator's word.
-    if begin.is_some_and(|begin| begin.accepted || identity.data == Data::Outdated) {
-        return Ok(Identity {
-            data: Data::Uptodate,
-            ..identity
-        });
+    if begin.is_some_and(|begin| begin.accepted || identity.data() == Data::Outdated) {
+        return Ok(identity);
     }
     let refused = |why: &str| {
         let cure = format!(
@@ -229,7 +239,7 @@ fn may_lead(options: &MountOptions, found: Option<Identity>) -> Result<Identity,
             cure,
         ))
     };
-    match (identity.data, identity.current.is_nil()) {
+    match (identity.data(), identity.current.is_nil()) {
         (Data::Inconsistent, _) | (_, true) => {
             refused("a resync of this copy was not finished: it is neither old nor new")
         }
@@ -268,10 +278,8 @@ fn serve(
         None
     };
     let (first_sender, first) = bounded(1);
-    match &options.clustered {
-        Some(clustered) => shared.begin(&clustered.begin)?,
-        None if options.alone => shared.go_alone("started alone, as asked", "started_alone")?,
-        None => {}
+    if options.alone && options.clustered.is_none() {
+        shared.go_alone("started alone, as asked", "started_alone")?;
     }
     let supervisor = supervise::start(shared.clone(), losses, first_sender, stop.sender())
         .map_err(|why| failed(&options.dir, why))?;
@@ -383,7 +391,16 @@ fn mount(
 /// The last words of a session: everything on both disks, and no change left to track.
 fn leave(shared: &Arc<Shared>, settled: bool) -> Outcome {
     shared.volume.objects.write_old_times(0);
-    let here = crate::sys::syncfs(shared.volume.objects.root());
+    // LEAVE tells the secondary that this copy is clean, so it must follow a successful flush.
+    shared.flush().map_err(|err| {
+        Failure::new(
+            FailureKind::Failed,
+            format!("cannot flush {}", shared.options.dir.display()),
+            err.to_string(),
+            "unflushed writes may be missing on this node; repair the file system and make the \
+             other node the primary",
+        )
+    })?;
     let (sender, answered) = bounded(1);
     let mirrored = shared.primary.mode() == Mode::Mirror;
     let table = &shared.volume.objects.table;
@@ -391,7 +408,6 @@ fn leave(shared: &Arc<Shared>, settled: bool) -> Outcome {
     shared.primary.request(kind::LEAVE, (birth, 0), sender);
     let there = answered.recv_timeout(LEAVE_TIMEOUT);
     let still = shared.primary.mode() == Mode::Mirror;
-    here.map_err(|why| failed(&shared.options.dir, why))?;
     let (highest, _) = shared.primary.progress();
     let (stable, floor) = if mirrored && still && matches!(there, Ok(Ok(()))) {
         (highest, birth)
@@ -407,8 +423,10 @@ fn leave(shared: &Arc<Shared>, settled: bool) -> Outcome {
         }
     };
     // Flushed changes that may be here only are kept aside when this node follows again, as after a crash.
-    shared
-        .store_identity(|identity| identity.in_sync_open &= identity.flushed_ahead && !settled)?;
+    let activity = shared.identity.lock().state.activity();
+    if settled || !matches!(activity, Some(Activity::Mirrored(Side::AsyncPrimary, _))) {
+        shared.store_identity(Identity::close_after_flush)?;
+    }
     super::faults::point("left-before-journal");
     shared
         .activity_log

@@ -1,6 +1,8 @@
 //! The secondary: from the command line to a directory that follows a primary, and back.
 
-use super::api::{DONE, Kept, KeptTree, PutBack, Recorded, Request, SCHEMA, Status, View, say};
+use super::api::{
+    DONE, Kept, KeptTree, PutBack, Recorded, Request, SCHEMA, Status, View, Waived, say,
+};
 use super::follow::Follower;
 use super::identity::Identity;
 use super::listen::listen;
@@ -141,9 +143,7 @@ fn serve(
     };
     follower.end();
     listening.stop();
-    if !follower.is_sealed() {
-        follower.keep_ids();
-    }
+    follower.close();
     match wake {
         Wake::Terminate => Ok(()),
         Wake::Fatal(failure) => Err(failure),
@@ -204,6 +204,18 @@ fn answer(follower: &Arc<Follower>, request: Request) -> Result<Value, Failure> 
             schema: SCHEMA,
             dry_run,
             put_back: follower.put_back(dry_run)?,
+        }),
+        Request::KeptWaive { dry_run } => say(Waived {
+            schema: SCHEMA,
+            waived: follower.waive_conflict_copy(dry_run).map_err(|err| {
+                let hint = "check the file system of the directory";
+                Failure::new(
+                    FailureKind::Failed,
+                    "cannot waive the conflict copy",
+                    err,
+                    hint,
+                )
+            })?,
         }),
         Request::Sync {} => on_the_primary(
             "cannot sync",

@@ -14,7 +14,7 @@ use uuid::Uuid;
 /// Whether a replica is consistent before a session begins, so that it is worth being kept: it could be served, with or
 /// without an operator's word about its age.
 pub(super) fn is_consistent(identity: &Identity, lost_power: bool) -> bool {
-    identity.data != Data::Inconsistent && !identity.current.is_nil() && !lost_power
+    identity.data() != Data::Inconsistent && !identity.current.is_nil() && !lost_power
 }
 
 /// A session with a primary is about to begin, and `own` is what this replica is until then. What was kept before counts
@@ -26,7 +26,7 @@ pub(super) fn before_session(
     (follows, lost_power): (Uuid, bool),
     budget: Option<u64>,
 ) -> io::Result<()> {
-    if own.is_some_and(|own| own.data == Data::Inconsistent) {
+    if own.is_some_and(|own| own.data() == Data::Inconsistent) {
         return Ok(());
     }
     consistent::discard(hidden)?;
@@ -107,7 +107,7 @@ pub(super) fn may_put_back(hidden: &OwnedFd, identity: Option<&Identity>) -> Res
         )
     })?;
     let cure = "finish the resync: start the node that has the data";
-    let Some(identity) = identity.filter(|identity| identity.data == Data::Inconsistent) else {
+    let Some(identity) = identity.filter(|identity| identity.data() == Data::Inconsistent) else {
         return Err(refused(
             "no resync of this copy was cut off",
             "`understudy status` says what the data here is",
@@ -210,7 +210,7 @@ mod tests {
         assert!(is_consistent(&whole, false));
         assert!(is_consistent(
             &Identity {
-                data: Data::Outdated,
+                state: whole.state.outdate(),
                 ..whole.clone()
             },
             false
@@ -221,7 +221,7 @@ mod tests {
         );
         assert!(!is_consistent(
             &Identity {
-                data: Data::Inconsistent,
+                state: whole.state.begin_receiving(),
                 ..whole.clone()
             },
             false

@@ -6,8 +6,8 @@ mod keepalive;
 
 use super::connect::{Bulk, Connected, Fault, Opening, connect};
 use super::faults;
-use super::identity::{Identity, boot_id};
-use super::options::MountOptions;
+use super::identity::{Activity, Identity, Side, boot_id};
+use super::options::{Ack, MountOptions};
 use super::status::StatusCell;
 use super::stop::Wake;
 use crate::activity_log::{ActivityLog, MarkKey};
@@ -96,6 +96,29 @@ impl Shared {
         drop(identity);
         self.status.changed();
         Ok(())
+    }
+
+    /// Flushes the backing file system.
+    ///
+    /// The kernel reports a writeback error once and may drop the affected pages, so a later
+    /// success proves nothing. A failure is therefore recorded in the identity, and the activity
+    /// log keeps its entries for the rest of this run.
+    pub fn flush(&self) -> crate::sys::Sys<()> {
+        crate::sys::syncfs(&self.root).inspect_err(|err| {
+            tracing::error!(%err, "cannot flush the replicated directory; its unflushed writes may be lost");
+            self.activity_log.begin().doubt();
+            self.identity.lock().record_failed_flush(&self.root);
+            self.status.changed();
+        })
+    }
+
+    /// Returns this node's role in an in-sync pair.
+    fn side(&self) -> Side {
+        if self.options.ack == Ack::Async {
+            Side::AsyncPrimary
+        } else {
+            Side::Primary
+        }
     }
 
     /// This node may no longer serve: everything that waits, and all that comes, is answered with an error.
@@ -227,7 +250,7 @@ fn take_checkpoint(shared: &Arc<Shared>) -> bool {
     shared
         .primary
         .request(kind::SYNC_ALL, (birth, number as u32), sender);
-    let here = crate::sys::syncfs(&shared.root);
+    let here = shared.flush();
     let there = answered.recv_timeout(CHECKPOINT_PATIENCE);
     let both = matches!(there, Ok(Ok(()))) && mirrored.is_some() && shared.mirrored() == mirrored;
     faults::point("checkpoint");
@@ -287,6 +310,7 @@ impl Supervisor {
                 self.shared.store_identity(|identity| {
                     identity.session = welcome.session;
                     identity.peer = welcome.node;
+                    identity.state = identity.state.begin_sending();
                 })
             };
             match connect(
@@ -435,7 +459,7 @@ impl Supervisor {
         if self.kept {
             return;
         }
-        match crate::sys::syncfs(&shared.root) {
+        match shared.flush() {
             Ok(()) => self.kept = true,
             Err(why) => shared
                 .primary
@@ -463,22 +487,25 @@ impl Supervisor {
             }
         };
         let (sender, in_sync) = bounded(1);
-        let closing = std::cell::Cell::new(false);
+        let state_before_closing = std::cell::Cell::new(None);
         let finish = || {
             let sender = sender.clone();
             let quiet = || shared.volume.arrivals.lock().is_empty();
             let floor = shared.volume.objects.table.birth_floor().0 - 1;
-            if !closing.get() {
+            if state_before_closing.get().is_none() {
                 // Before the secondary may record that it has everything: from then on it may be asked to lead.
                 let boot = boot_id().unwrap_or_default();
-                if let Err(why) = shared.store_identity(|identity| identity.close_in(boot)) {
+                let previous = shared.identity.lock().state;
+                if let Err(why) =
+                    shared.store_identity(|identity| identity.close_in(shared.side(), boot))
+                {
                     shared.primary.drop_peer(
                         format!("this node cannot record what it is about to do: {why}"),
                         "disk",
                     );
                     return false;
                 }
-                closing.set(true);
+                state_before_closing.set(Some(previous));
             }
             shared.primary.complete(
                 &Op {
@@ -512,8 +539,12 @@ impl Supervisor {
                     .primary
                     .drop_peer(format!("the resync cannot go on: {why}"), "resync_failed");
                 // The last word was not said, so the secondary cannot have recorded anything.
-                let open = closing.get() && shared.primary.mode() == Mode::Alone;
-                if open && let Err(why) = shared.store_identity(Identity::open_again) {
+                if let Some(previous) = state_before_closing.get()
+                    && shared.primary.mode() == Mode::Alone
+                    && let Err(why) = shared.store_identity(|identity| {
+                        identity.state = identity.state.abort_mirroring(previous)
+                    })
+                {
                     tracing::error!(%why, "cannot record that this node is alone again");
                 }
                 None
@@ -602,7 +633,7 @@ impl Supervisor {
         let boot = boot_id().unwrap_or_default();
         shared.store_identity(|identity| {
             identity.checkpoint += 1;
-            identity.now_in_sync(boot);
+            identity.now_in_sync(shared.side(), boot);
         })?;
         shared.lost_power.store(false, SeqCst);
         faults::point("in-sync-before-journal");
@@ -659,11 +690,8 @@ impl Supervisor {
             );
         }
         self.failing = (!lost.holding).then(|| lost.reason.clone());
-        let unrecorded = {
-            let identity = shared.identity.lock();
-            !identity.peer_outdated || !identity.alone
-        };
-        if lost.holding || unrecorded {
+        let activity = shared.identity.lock().state.activity();
+        if lost.holding || !matches!(activity, Some(Activity::Alone(_))) {
             shared.go_alone(&lost.reason, lost.code)?;
         } else {
             shared
@@ -672,6 +700,8 @@ impl Supervisor {
         }
         if lost.holding {
             shared.primary.release(true);
+            // The secondary can no longer stand in for writes that are only in the page cache.
+            shared.checkpoint_due.ring();
         }
         Ok(())
     }

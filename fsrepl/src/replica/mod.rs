@@ -51,6 +51,7 @@ pub enum Hello {
         /// Of this attempt; the bulk connection names it too.
         session: Uuid,
         /// Who the primary is.
+        #[serde(with = "crate::identity::flags::on_wire")]
         sender: Box<Identity>,
         /// Of this run of the primary: ids that it gave earlier and nobody noted durably may be given again.
         incarnation: Uuid,

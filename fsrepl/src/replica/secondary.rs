@@ -41,6 +41,8 @@ pub trait Keeper: Send + Sync {
     fn checkpoint(&self, floor: ObjectId, number: u32) -> Result<(), String>;
     /// The primary left in order; everything is on this disk, with all objects up to `floor`.
     fn left(&self, floor: ObjectId) -> Result<(), String>;
+    /// A flush has failed, so acknowledged writes may be missing from this disk.
+    fn flush_failed(&self);
 }
 
 /// Why a session ended.
@@ -175,8 +177,13 @@ impl Session {
 
     /// Ends the connection because of the primary.
     pub fn hang_up_because(&self, reason: String, code: &'static str) {
-        self.cause.lock().get_or_insert((reason, code));
+        self.set_cause(reason, code);
         self.hang_up();
+    }
+
+    /// Records why the session ends, unless a cause has been recorded already.
+    pub fn set_cause(&self, reason: String, code: &'static str) {
+        self.cause.lock().get_or_insert((reason, code));
     }
 
     /// Why this node ended the session, if it did.
@@ -455,7 +462,10 @@ impl Session {
     }
 
     fn flush_one(&self, job: &Flush) -> Result<(), String> {
-        let words = |why: Errno| why.to_string();
+        let words = |err: Errno| {
+            self.keeper.flush_failed();
+            err.to_string()
+        };
         match &job.what {
             What::Objects(Touched::Nothing) | What::WriteBehind(..) => Ok(()),
             What::Objects(Touched::Objects(objects)) => objects
@@ -478,7 +488,7 @@ impl Session {
                     }
                     What::InSync(floor) => {
                         if let Some(purging) = self.purging.lock().take() {
-                            purging.wait().map_err(words)?;
+                            purging.wait().map_err(|err| err.to_string())?;
                             sys::syncfs(self.objects.root()).map_err(words)?;
                         }
                         point("done-before-record");

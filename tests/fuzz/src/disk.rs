@@ -16,6 +16,7 @@ use cluster::quorum::witness::WitnessRequest;
 use cluster::witness::WitnessedCluster;
 use fsrepl::activity_log::{ActivityLog, Limits};
 use fsrepl::id::ObjectId;
+use fsrepl::identity::flags::IdentityFlags;
 use fsrepl::identity::{Identity, boot_id};
 use fsrepl::kept::consistent::{Keep, UndoHeader};
 use fsrepl::node::registry::Registry;
@@ -236,8 +237,11 @@ fn identity_seeds() -> Vec<Vec<u8>> {
     let mut identity = Identity::create("data");
     identity.begin(ID, &[], "boot".into());
     let mut file = json!(identity);
-    file["schema"] = 1.into();
-    json_seeds([file])
+    file["schema"] = 2.into();
+    let mut previous = json!(IdentityFlags::from(identity));
+    previous["schema"] = 1.into();
+    previous["state"].take();
+    json_seeds([file, previous])
 }
 
 fn witness_record(input: &[u8]) -> bool {

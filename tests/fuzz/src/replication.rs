@@ -8,6 +8,7 @@ use fsrepl::activity_log::DirtySet;
 use fsrepl::apply::Exclude;
 use fsrepl::id::ObjectId;
 use fsrepl::identity::Identity;
+use fsrepl::identity::flags::IdentityFlags;
 use fsrepl::objects::Objects;
 use fsrepl::op::{self, Op, Question, Said, kind};
 use fsrepl::replica::primary::Primary;
@@ -172,7 +173,7 @@ fn body_seeds() -> Vec<Vec<u8>> {
     let answer = |said| body::<op::Answer>(json!([1, said]));
     let mut seeds = vec![
         body::<Hello>(json!({"Ordered": {
-            "session": id, "sender": Identity::create("data"), "incarnation": id, "floor": 16,
+            "session": id, "sender": IdentityFlags::from(Identity::create("data")), "incarnation": id, "floor": 16,
             "lost_power": false, "exclude": ["/a/**", "*.{pid,tmp}"], "timeout_ms": 1000,
         }})),
         body::<Welcome>(json!(["reason", "code", "Changed", 1, 16, id])),
@@ -203,6 +204,8 @@ fn connection() -> (Arc<Link>, FrameReader<Receiver>, TcpStream) {
 struct NoRecords;
 
 impl Keeper for NoRecords {
+    fn flush_failed(&self) {}
+
     fn in_sync(&self, _: ObjectId) -> Result<(), String> {
         Ok(())
     }

@@ -6,15 +6,16 @@ use super::log::name;
 use super::queue::{Body, Happening, Packet, Proc, THIRD};
 use super::third::MODULE;
 use super::world::World;
-use cluster::controller::{Change, Controller, Effect, Input, Promotion, Stored};
+use cluster::controller::{Controller, Effect, Input, Promotion, Stored};
 use cluster::failover::{Command, Event, Facts, Machine, Phase, Step};
 use cluster::heartbeat::{Peer, PeerChange as Heard, Presence};
 use cluster::quorum::witness::{Reply, WitnessRequest};
 use cluster::quorum::{
     Answer, AskEvent, AskSend, LeadDecision, LeadRequest, PeerQuestion, QuorumKind, lease,
 };
+use cluster::replica::Identity;
 use cluster::replica::{
-    Candidate, Data as State, Generation, Past, Relation, Replica, Right, Role, relation,
+    Candidate, Data as State, Generation, Relation, Replica, Right, Role, relation,
 };
 use cluster::{Moment, NodeId};
 use std::collections::VecDeque;
@@ -298,17 +299,28 @@ impl World {
         }
     }
 
-    /// Changes what is recorded; false: the node died over it.
-    pub(super) fn record(&mut self, node: usize, change: impl FnOnce(&mut Replica)) -> bool {
+    /// Changes the identity, if there is one. Returns false if the node lost power meanwhile.
+    pub(super) fn record(&mut self, node: usize, change: impl FnOnce(&mut Identity)) -> bool {
+        self.record_or_create(node, |identity| identity.as_mut().map_or((), change))
+    }
+
+    /// Like [`World::record`], for changes that may create the identity.
+    pub(super) fn record_or_create(
+        &mut self,
+        node: usize,
+        change: impl FnOnce(&mut Option<Identity>),
+    ) -> bool {
         let host = &mut self.hosts[node];
-        let (old, current) = (
-            host.die.is_some().then(|| host.disk.replica.clone()),
-            host.disk.replica.current,
-        );
-        change(&mut host.disk.replica);
+        let (mut identity, current) = (host.disk.identity.clone(), host.disk.replica.current);
+        let boot = host.boot_id();
+        if let Some(loaded) = &mut identity {
+            loaded.state = loaded.state_in(&boot);
+        }
+        change(&mut identity);
         let die = host.die.take();
-        if let (Some(DieAt::Before), Some(old)) = (die, old) {
-            host.disk.replica = old;
+        if die != Some(DieAt::Before) {
+            host.disk.identity = identity;
+            host.summarize(self.config.durable);
         }
         let replica = &host.disk.replica;
         if replica.current != current && replica.role == Role::Primary {
@@ -420,7 +432,7 @@ impl World {
             .current
             .map(|generation| (generation, u64::from(disk.session)));
         Stored {
-            exists: disk.replica != Replica::default(),
+            exists: disk.identity.is_some(),
             replica: disk.replica.clone(),
             session,
         }
@@ -502,13 +514,13 @@ impl World {
                 }
             }
             Effect::Answer(answer) => self.answer(node, answer),
-            Effect::Record(change) => drop(self.record(node, |replica| apply(&change, replica))),
+            Effect::Record(change) => drop(self.record(node, |identity| change.apply(identity))),
             Effect::MoveRight(right, session, then) => {
                 let forgets = self.bad.follower_forgets && right == Right::Peer;
                 if self.stored(node).session != Some(session) {
                     return self.drive(node, Input::RightStays(session));
                 }
-                if forgets || self.record(node, |replica| replica.right = right) {
+                if forgets || self.record(node, |identity| identity.right = right) {
                     self.take_in_disk(node);
                     then.into_iter()
                         .for_each(|effect| self.perform(node, effect));
@@ -592,7 +604,7 @@ impl World {
     fn begin_ask(&mut self, node: usize, mut from: Candidate, late: bool) {
         let fresh = self.fresh();
         let mut next = fresh;
-        if !self.record(node, |replica| next = replica.intend(fresh)) {
+        if !self.record(node, |identity| next = identity.intend(fresh)) {
             return;
         }
         let host = &mut self.hosts[node];
@@ -626,7 +638,7 @@ impl World {
         if follows && self.now < host.paused[1] || serves || host.disk.replica.current != known {
             return false;
         }
-        if !self.bad.consent_unrecorded && !self.record(node, |replica| replica.yield_to(next)) {
+        if !self.bad.consent_unrecorded && !self.record(node, |identity| identity.yield_to(next)) {
             return false;
         }
         if follows {
@@ -666,10 +678,16 @@ impl World {
         if promotion.accepted {
             self.overrule(node, next);
         }
-        let first = self.hosts[node].disk.replica.current.is_none();
-        let recorded = self.record(node, |replica| match first {
-            true => *replica = Replica::first(next),
-            false => replica.commit(next, &promotion.superseded),
+        let boot = self.hosts[node].boot_id();
+        let recorded = self.record_or_create(node, |identity| {
+            let identity = identity.get_or_insert_with(|| Identity {
+                current: next,
+                ..Identity::create("simulated")
+            });
+            identity.begin(next, &promotion.superseded, boot);
+            if promotion.accepted {
+                identity.mark_forced();
+            }
         });
         if recorded {
             self.start_primary(node);
@@ -711,29 +729,6 @@ impl World {
             &self.hosts[1 - node].disk.replica,
         );
         (relation(mine, theirs), mine.data)
-    }
-}
-
-/// What the data plane does with it (`fsrepl: node/change.rs`).
-fn apply(change: &Change, replica: &mut Replica) {
-    match change {
-        Change::YieldTo { next, .. } => replica.yield_to(*next),
-        Change::Superseded => replica.superseded(),
-        Change::Intend(next) => drop(replica.intend(*next)),
-        Change::GiveUp => replica.give_up(),
-        Change::Outlive(generations) => {
-            let new: Vec<Past> = generations
-                .iter()
-                .filter(|one| !replica.knows(**one))
-                .map(|&generation| Past {
-                    generation,
-                    led: false,
-                })
-                .collect();
-            replica.history.splice(0..0, new);
-        }
-        Change::Right { right, .. } => replica.right = *right,
-        Change::ReplacePeer => {}
     }
 }
 

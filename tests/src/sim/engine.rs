@@ -14,7 +14,7 @@ use super::world::World;
 use cluster::Moment;
 use cluster::controller::{Cause, Input, Report};
 use cluster::quorum::AskEvent;
-use cluster::replica::{Candidate, Replica};
+use cluster::replica::Identity;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ pub(super) enum Frame {
     /// Somebody is there.
     Pulse,
     /// To the secondary: this is who I am; it records that its copy is torn before it goes on.
-    Begin(Rc<Candidate>),
+    Begin(Rc<Identity>),
     /// From the secondary: recorded.
     Torn,
     /// To the secondary: all of the data.
@@ -35,7 +35,7 @@ pub(super) enum Frame {
     /// From the secondary: applied.
     Copied,
     /// To the secondary: you have everything of this.
-    Done(Rc<Replica>),
+    Done(Rc<Identity>),
     /// From the secondary: recorded.
     InSync,
     /// To the secondary: one operation, and whether its reply waits for the acknowledgement.
@@ -256,6 +256,7 @@ impl World {
             self.end_session(node);
             self.hosts[node].engine = None;
             self.hosts[node].disk.data.flush();
+            self.record(node, Identity::close_after_flush);
         } else {
             self.seal_primary(node);
         }

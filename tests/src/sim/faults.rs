@@ -114,7 +114,7 @@ impl World {
             Fault::Snapshot { node } => {
                 let disk = &mut self.hosts[node].disk;
                 disk.data.flush();
-                self.hosts[node].snapshot = Some((disk.replica.clone(), disk.session, disk.data));
+                self.hosts[node].snapshot = Some((disk.identity.clone(), disk.session, disk.data));
             }
             Fault::DieAtRecord { node, after, back } => {
                 self.hosts[node].die = Some(if after { DieAt::After } else { DieAt::Before });

@@ -4,6 +4,7 @@ use super::daemon::Daemon;
 use super::engine::Engine;
 use super::queue::Ms;
 use cluster::Moment;
+use cluster::replica::Identity;
 use cluster::replica::Replica;
 use std::time::Duration;
 
@@ -67,6 +68,9 @@ impl Data {
 /// What a disk keeps. The record of the replica is always stored synchronously.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
+    /// Changed only by the engine's own transitions.
+    pub identity: Option<Identity>,
+    /// The daemon's summary of `identity`.
     pub replica: Replica,
     /// The latest one that began; both nodes have the same number.
     pub session: u32,
@@ -108,7 +112,7 @@ pub(super) struct Host {
     pub clock: Clock,
     pub disk: Disk,
     /// What the disk may be put back to.
-    pub snapshot: Option<(Replica, u32, Data)>,
+    pub snapshot: Option<(Option<Identity>, u32, Data)>,
     pub daemon: Option<Daemon>,
     pub engine: Option<Engine>,
     pub app: App,
@@ -149,6 +153,16 @@ impl Host {
             doubtful: false,
             addresses: false,
         }
+    }
+
+    pub fn boot_id(&self) -> String {
+        self.boot.to_string()
+    }
+
+    /// Derives the summary from the identity. `durable` is true for `ack = "disk"`.
+    pub fn summarize(&mut self, durable: bool) {
+        let summary = |identity| Replica::of(identity, &self.boot_id(), durable);
+        self.disk.replica = self.disk.identity.as_ref().map(summary).unwrap_or_default();
     }
 
     pub fn next_run(&mut self) -> u32 {

@@ -197,7 +197,7 @@ impl World {
         }
         host.up = true;
         host.boot += 1;
-        host.disk.replica.reboot(self.config.durable);
+        host.summarize(self.config.durable);
         let boot = host.boot;
         self.log.story(self.now, name(node), || "boots".into());
         self.queue
@@ -225,10 +225,11 @@ impl World {
         // Whether anything was lost cannot be told afterwards: what was not fsynced does not count any more.
         let left = data.has;
         self.ledger.power_cut(node, left);
-        if put_back && let Some((replica, session, data)) = self.hosts[node].snapshot.clone() {
+        if put_back && let Some((identity, session, data)) = self.hosts[node].snapshot.clone() {
             let host = &mut self.hosts[node];
             host.doubtful = true;
-            (host.disk.replica, host.disk.session, host.disk.data) = (replica, session, data);
+            (host.disk.identity, host.disk.session, host.disk.data) = (identity, session, data);
+            host.summarize(self.config.durable);
             self.ledger.put_back(node, data.has);
         }
         self.trouble = self.now;

@@ -5,6 +5,7 @@ use super::usage;
 use crate::config::Module;
 use fsrepl::node::api::{
     Confirmed, Exported, Kept, Request, Status, Synced, Together, VerifyStatus, VerifyStopped,
+    Waived,
 };
 use fsrepl::node::estimate::Estimate;
 use fsrepl::node::{control, keeping};
@@ -67,6 +68,7 @@ pub fn ask(
                 max_rate: shared,
             })
         }
+        Request::KeptWaive { .. } => engines.together::<Waived>(request),
         Request::KeptRemove { .. } => engines.first::<Confirmed>(request),
         Request::KeptExport { .. } => engines.first::<Exported>(request),
         // What decides about an engine.

@@ -1,11 +1,11 @@
 //! Who is let in, what is recorded of it before anything is promised, and what gives way for its data.
 
 use super::super::admission::{Admission, GivesUp, Local, Sender, decide, has_data};
+use super::preserve::CONFLICT_COPY_FAILED;
 use super::{Current, Follower};
-use crate::activity_log::{DirtySet, MarkKey};
 use crate::apply::{Exclude, read_directory};
 use crate::id::ObjectId;
-use crate::identity::{Identity, boot_id};
+use crate::identity::{Cache, Identity, boot_id};
 use crate::node::rollback;
 use crate::objects::Objects;
 use crate::replica::secondary::Session;
@@ -13,7 +13,6 @@ use crate::replica::{Compare, Hello, Refusal, Welcome};
 use crate::report::{Cause, State, StateLine};
 use crate::wire::Channel;
 use crate::{kept, op};
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -51,13 +50,7 @@ impl Follower {
                 // Else the disk may hold the number of a session that was refused, beside the one that runs.
                 let _alone = self.admitting.lock();
                 self.make_room(&sender)?;
-                // Alone, and yet part of the sender's past: an operator overruled what only this node has.
-                let overruled =
-                    self.identity.lock().as_ref().is_some_and(|own| {
-                        own.alone && own.set == sender.set && !own.base.is_nil()
-                    });
-                let (welcome, loses) = self.admit(&sender, lost_power)?;
-                let loses = loses || overruled;
+                let welcome = self.admit(&sender, lost_power)?;
                 let compare = welcome.compare;
                 // The longer of both: neither side may be more impatient than it was told to be.
                 let timeout = Duration::from_millis(timeout_ms.clamp(100, 3_600_000))
@@ -80,7 +73,6 @@ impl Follower {
                     incarnation,
                     floor,
                     compare,
-                    loses,
                     live: None,
                     bulk: None,
                 });
@@ -158,15 +150,16 @@ impl Follower {
         }
     }
 
-    /// Takes the sender's data if that is right, and records that this copy is in between from now on. Also says
-    /// whether changes of this node are given up.
-    fn admit(&self, sender: &Identity, lost_power: bool) -> Result<(Welcome, bool), Refusal> {
+    /// Takes the sender's data if that is right, and records that this copy is in between from now on.
+    fn admit(&self, sender: &Identity, lost_power: bool) -> Result<Welcome, Refusal> {
         let mut identity = self.identity.lock();
         let boot = boot_id().unwrap_or_default();
         let local = Local {
             has_data: self.has_data(),
             lost_power: identity.as_ref().is_some_and(|own| own.lost_power(&boot)),
-            rebooted: identity.as_ref().is_some_and(|own| own.boot_id != boot),
+            rebooted: identity
+                .as_ref()
+                .is_some_and(|own| own.state_in(&boot).cache() == Some(Cache::Lost)),
             identity: identity.clone(),
         };
         let decided = decide(
@@ -243,12 +236,16 @@ impl Follower {
         .map_err(|why| record(why.to_string()))?;
         let mut next = own
             .cloned()
-            .unwrap_or_else(|| Identity::join(sender, &self.options.name));
+            .unwrap_or_else(|| Identity::join(sender, &self.options.name, &boot));
+        next.session = welcome.session;
+        // Recorded in the same write as the session, which hides the evidence for it.
+        if let GivesUp::Conflict(scope) = gives_up {
+            next.require_conflict_copy(scope);
+        }
         next.follow(boot);
         if welcome.compare != Compare::Changed {
             next.counts_no_more();
         }
-        next.session = welcome.session;
         next.peer = sender.node;
         welcome.node = next.node;
         next.store(&self.root)
@@ -258,7 +255,7 @@ impl Follower {
             .remember(&self.options.name, &self.dir, sender.set)
             .map_err(|failure| record(failure.to_string()))?;
         tracing::debug!(reason = welcome.reason, code = welcome.code, compare = ?welcome.compare, "following a primary");
-        Ok((welcome, gives_up == GivesUp::Changes))
+        Ok(welcome)
     }
 
     fn has_data(&self) -> bool {
@@ -333,17 +330,14 @@ impl Follower {
         self: &Arc<Follower>,
         session: &Session,
         exclude: &Exclude,
-        loses: bool,
+        compare: Compare,
     ) -> Result<(), String> {
         kept::move_aside(session.objects().root(), &self.hidden, exclude).map_err(|why| {
             format!("what is in the directory cannot be moved aside ({why}); nothing of it is lost: correct that, or empty the directory yourself")
         })?;
         self.count_kept();
-        if loses {
-            self.keep_changes(session, exclude)
-        } else {
-            Ok(())
-        }
+        self.preserve_conflicts(session.objects(), exclude, compare)
+            .inspect_err(|reason| session.set_cause(reason.clone(), CONFLICT_COPY_FAILED))
     }
 
     /// Says of trees that were moved aside how much is in them, beside the copy.
@@ -366,75 +360,5 @@ impl Follower {
         if let Err(why) = std::thread::Builder::new().name("kept".into()).spawn(count) {
             tracing::warn!(%why, "what is kept is not counted");
         }
-    }
-
-    /// Changes that this node made alone are given up: they are copied aside first. Once: after a session that
-    /// began, they are mixed with the primary's.
-    fn keep_changes(&self, session: &Session, exclude: &Exclude) -> Result<(), String> {
-        let generation = self.generation().unwrap_or_default();
-        let done = kept::list(&self.hidden)
-            .map_err(|why| why.to_string())?
-            .iter()
-            .any(|tree| tree.generation == generation && !generation.is_nil());
-        if done {
-            return Ok(());
-        }
-        let budget = kept::Budget::of_free_space(&self.root).map_err(|why| why.to_string())?;
-        // What is not tracked cannot be told from the rest.
-        let tracked = self
-            .current
-            .lock()
-            .as_ref()
-            .is_some_and(|current| current.compare == Compare::Changed);
-        let mut dirty = self.activity_log.dirty();
-        if tracked && !kept::names_anything(session.objects(), &dirty) {
-            return Ok(());
-        }
-        if !tracked
-            || kept::fits_whole(session.objects(), &self.hidden, &budget)
-                .map_err(|why| why.to_string())?
-        {
-            dirty = DirtySet::everything();
-        }
-        let reason = "both nodes went on alone, and this one's changes were given up";
-        match kept::keep_changes(
-            session.objects(),
-            &self.hidden,
-            (&dirty, exclude),
-            (generation, reason),
-            budget,
-        ) {
-            Ok(Some(tree)) => {
-                tracing::warn!(
-                    id = tree.id,
-                    files = tree.files,
-                    bytes = tree.bytes,
-                    "what only this node had is kept: see `understudy kept`"
-                );
-                Ok(())
-            }
-            Ok(None) => Ok(()),
-            Err(why) => Err(format!(
-                "what only this node has cannot be kept aside ({why}), and is untouched; make room there, or remove kept trees \
-                 (`understudy kept`)"
-            )),
-        }
-    }
-
-    /// Somebody may have meant it.
-    pub(super) fn keep_underneath(&self, keys: &[MarkKey]) -> io::Result<()> {
-        let objects = self.objects()?;
-        let dirty = DirtySet::new(keys.iter().copied(), objects.table.birth_floor());
-        let budget = kept::Budget::of_free_space(&self.root)?;
-        let reason = "it was changed while nobody held the directory, and undone";
-        // Of no generation: what only this node has may still have to be kept.
-        kept::keep_changes(
-            &objects,
-            &self.hidden,
-            (&dirty, &Exclude::default()),
-            (Uuid::nil(), reason),
-            budget,
-        )
-        .map(drop)
     }
 }

@@ -93,7 +93,12 @@ impl Shared {
     pub fn begin(&self, begin: &Begin) -> Result<(), Failure> {
         self.activity_log.alone();
         let boot = boot_id().unwrap_or_default();
-        self.store_identity(|identity| identity.begin(begin.generation, &begin.superseded, boot))?;
+        self.store_identity(|identity| {
+            identity.begin(begin.generation, &begin.superseded, boot);
+            if begin.accepted {
+                identity.mark_forced();
+            }
+        })?;
         self.status
             .set(State::Alone, Data::Uptodate, "promoted", "promoted");
         Ok(())

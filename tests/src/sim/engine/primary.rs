@@ -6,7 +6,8 @@ use crate::sim::queue::Body;
 use cluster::Moment;
 use cluster::controller::{Cause, Input, Report};
 use cluster::quorum::{AskEvent, LeadDecision, LeadRequest, PeerQuestion};
-use cluster::replica::{Candidate, Generation, Replica};
+use cluster::replica::{Candidate, Generation};
+use cluster::replica::{Identity, Side};
 use std::rc::Rc;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -182,25 +183,18 @@ impl World {
     }
 
     pub(super) fn hear_accept(&mut self, node: usize, session: u32) {
-        let replica = self.hosts[node].disk.replica.clone();
         let fits = self.primary(node).is_some_and(|primary| {
             primary.mode == Mode::Alone
                 && !primary.sealing
                 && std::mem::take(&mut primary.connecting) == session
         });
-        if !fits {
+        let Some(identity) = self.hosts[node].disk.identity.clone().filter(|_| fits) else {
             return;
-        }
+        };
         self.with_engine(node, |engine| engine.open(session));
         self.hosts[node].disk.session = session;
-        let party = Candidate {
-            node: World::node_id(node),
-            replica,
-            willing: true,
-            serving: true,
-        };
         self.mode(node, Mode::Syncing);
-        self.say(node, Frame::Begin(Rc::new(party)));
+        self.say(node, Frame::Begin(Rc::new(identity)));
         self.tell(node);
     }
 
@@ -243,13 +237,13 @@ impl World {
 
     /// From here on the secondary may have what is acknowledged: recorded before it may record that it has everything.
     fn close_in(&mut self, node: usize) {
-        let recorded = self.bad.closes_in_unrecorded || self.record(node, Replica::close_in);
-        if recorded {
+        let boot = self.hosts[node].boot_id();
+        let recorded = self.bad.closes_in_unrecorded
+            || self.record(node, |identity| identity.close_in(Side::Primary, boot));
+        if recorded && let Some(identity) = self.hosts[node].disk.identity.clone() {
             self.tell(node);
             self.mode(node, Mode::Closing);
-            let mut replica = self.hosts[node].disk.replica.clone();
-            replica.close_in();
-            self.say(node, Frame::Done(Rc::new(replica)));
+            self.say(node, Frame::Done(Rc::new(identity)));
         }
     }
 
@@ -285,7 +279,7 @@ impl World {
     fn hold(&mut self, node: usize) {
         let fresh = self.fresh();
         let mut next = fresh;
-        if !self.record(node, |replica| next = replica.intend(fresh)) {
+        if !self.record(node, |identity| next = identity.intend(fresh)) {
             return;
         }
         let host = &self.hosts[node];
@@ -336,7 +330,7 @@ impl World {
                 (primary.ask, primary.mode) = (None, Mode::Refused);
                 (primary.ending, primary.lost) = (Some(Cause::Superseded), reason.into());
                 self.with_engine(node, |engine| engine.accepts = false);
-                if self.record(node, Replica::superseded) {
+                if self.record(node, Identity::superseded) {
                     self.tell(node);
                 }
             }
@@ -349,7 +343,8 @@ impl World {
 
     /// Begins `next`, then gives the replies that were held.
     fn goes_on(&mut self, node: usize, next: Generation, superseded: &[Generation]) {
-        if !self.record(node, |replica| replica.commit(next, superseded)) {
+        let boot = self.hosts[node].boot_id();
+        if !self.record(node, |identity| identity.begin(next, superseded, boot)) {
             return;
         }
         self.mode(node, Mode::Alone);
@@ -402,7 +397,7 @@ impl World {
     /// Clean is recorded when everything is on the disk.
     fn sealed(&mut self, node: usize) {
         self.hosts[node].disk.data.flush();
-        if !self.record(node, |replica| replica.clean = true) {
+        if !self.record(node, Identity::close_after_flush) {
             return;
         }
         if self.engine(node).is_some_and(|engine| !engine.errors) {

@@ -3,6 +3,7 @@
 use super::{Frame, Part, World};
 use crate::sim::queue::Body;
 use cluster::controller::Report;
+use cluster::replica::{Identity, Side};
 use cluster::replica::{Relation, Replica, relation};
 
 #[derive(Clone, Debug)]
@@ -71,7 +72,7 @@ impl World {
 
     pub(super) fn secondary_hears(&mut self, node: usize, frame: Frame) {
         match frame {
-            Frame::Begin(party) => self.admit(node, &party.replica),
+            Frame::Begin(sender) => self.admit(node, &sender),
             Frame::Copy(has) => {
                 let data = &mut self.hosts[node].disk.data;
                 data.has = has;
@@ -79,10 +80,10 @@ impl World {
                 self.say(node, Frame::Copied);
             }
             Frame::Op { op, fsync } => self.apply(node, op, fsync),
-            Frame::Done(replica) => self.adopt(node, &replica),
+            Frame::Done(sender) => self.adopt(node, &sender),
             Frame::Leave => {
                 self.hosts[node].disk.data.flush();
-                if self.record(node, |replica| replica.clean = true) {
+                if self.record(node, Identity::close_after_flush) {
                     self.with_secondary(node, |secondary| secondary.left = true);
                     self.tell(node);
                     self.say(node, Frame::Left);
@@ -93,7 +94,8 @@ impl World {
     }
 
     /// Whether what is here may be overwritten; it is torn from here until it has everything.
-    fn admit(&mut self, node: usize, theirs: &Replica) {
+    fn admit(&mut self, node: usize, sender: &Identity) {
+        let theirs = &Replica::of(sender, &sender.boot_id, self.config.durable);
         let keeps = self
             .secondary(node)
             .is_some_and(|secondary| secondary.keeps);
@@ -106,7 +108,15 @@ impl World {
             self.with_secondary(node, |secondary| secondary.refuses = true);
             return self.end_session(node);
         }
-        if !self.bad.follows_unrecorded && !self.record(node, Replica::follow) {
+        let boot = self.hosts[node].boot_id();
+        let follow = |identity: &mut Option<Identity>| {
+            identity
+                .get_or_insert_with(|| Identity::join(sender, "simulated", &boot))
+                .follow(boot);
+        };
+        // The deliberate defect still creates the replica, or no first copy would ever finish.
+        let is_skipped = self.bad.follows_unrecorded && self.hosts[node].disk.identity.is_some();
+        if !is_skipped && !self.record_or_create(node, follow) {
             return;
         }
         self.hosts[node].disk.session = self.hosts[node]
@@ -139,14 +149,19 @@ impl World {
         self.say(node, Frame::Acked(op));
     }
 
-    fn adopt(&mut self, node: usize, sender: &Replica) {
+    fn adopt(&mut self, node: usize, sender: &Identity) {
         self.hosts[node].disk.data.flush();
-        if !self.record(node, |replica| replica.adopt(sender)) {
+        let boot = self.hosts[node].boot_id();
+        let adopt = |identity: &mut Identity| {
+            identity.adopt(sender);
+            identity.now_in_sync(Side::Secondary, boot);
+        };
+        if !self.record(node, adopt) {
             return;
         }
         self.hosts[node].doubtful = false;
         // One that comes late is of a generation that the primary has left.
-        if self.hosts[1 - node].disk.replica.current == sender.current {
+        if self.hosts[1 - node].disk.replica.current == Some(sender.current) {
             let data = self.data();
             let broken = self.ledger.in_sync(node, data);
             self.broken(node, broken);

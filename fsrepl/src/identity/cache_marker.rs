@@ -1,0 +1,29 @@
+//! Evidence that the backing file system has kept its page cache.
+//!
+//! The boot ID reveals a reboot, but not a file system that failed and was mounted again. Nothing
+//! on disk can reveal that either, so the evidence must be as volatile as the cache: the marker is
+//! the write lifetime hint (`F_SET_RW_HINT`) of the replicated directory's inode. The kernel keeps
+//! the hint in memory only, for every file system type, and a directory's hint affects no I/O.
+//!
+//! The marker outlives the engine and disappears when the file system is unmounted. It also
+//! disappears if the inode is evicted, which requires that no process has the directory open and
+//! nothing is mounted on it. That error is safe: the copy is treated as after a power cut.
+
+use crate::sys;
+use std::os::fd::BorrowedFd;
+
+const ABSENT: u64 = 0; // RWH_WRITE_LIFE_NOT_SET
+const PRESENT: u64 = 1; // RWH_WRITE_LIFE_NONE
+
+/// Sets or clears the marker on the directory `root`. This does not touch the disk.
+pub(super) fn set(root: BorrowedFd<'_>, is_present: bool) {
+    if let Err(err) = sys::set_write_hint(root, if is_present { PRESENT } else { ABSENT }) {
+        tracing::debug!(%err, "cannot change the page cache marker");
+    }
+}
+
+/// Returns true if the marker is missing. On a kernel without write hints this returns false, and
+/// only the boot ID detects the loss of the cache.
+pub(super) fn is_missing(root: BorrowedFd<'_>) -> bool {
+    sys::write_hint(root).is_ok_and(|hint| hint != PRESENT)
+}

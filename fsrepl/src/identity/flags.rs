@@ -1,0 +1,199 @@
+//! The identity with its state expressed as flags.
+//!
+//! Schema 1 of the identity file has this form. It remains the form on the wire and on the control
+//! socket, where the other process may be one version older. MessagePack encodes it as an array,
+//! so the order of the fields must not change.
+
+use super::{Activity, Cache, ConflictCopy, Identity, Origin, ReplicaState, Right, Role, Side};
+use crate::report::Data;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use uuid::Uuid;
+
+/// See the module documentation. Fields without a comment are those of [`Identity`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct IdentityFlags {
+    set: Uuid,
+    name: String,
+    node: Uuid,
+    current: Uuid,
+    #[serde(default)]
+    base: Uuid,
+    history: Vec<Uuid>,
+    role: Role,
+    data: Data,
+    /// The node began a generation of its own since the pair was last in sync.
+    peer_outdated: bool,
+    /// The pair was in sync and the session was not closed cleanly.
+    in_sync_open: bool,
+    /// The node was a primary with `ack = "async"`.
+    #[serde(default)]
+    flushed_ahead: bool,
+    boot_id: String,
+    checkpoint: u64,
+    #[serde(default)]
+    session: u64,
+    last_sync: Option<String>,
+    /// The node acknowledged writes without a secondary.
+    #[serde(default)]
+    alone: bool,
+    #[serde(default)]
+    led: Vec<Uuid>,
+    #[serde(default)]
+    intent: Option<Uuid>,
+    #[serde(default)]
+    tried: Vec<Uuid>,
+    #[serde(default)]
+    yielded_to: Option<Uuid>,
+    #[serde(default)]
+    right: Right,
+    #[serde(default)]
+    peer: Uuid,
+    #[serde(default)]
+    replaced: Vec<Uuid>,
+    /// The exact state. If present, it takes precedence over the flags.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    state: Option<ReplicaState>,
+}
+
+impl IdentityFlags {
+    fn state_from_flags(&self) -> ReplicaState {
+        let side = match self.role {
+            Role::Primary if self.flushed_ahead => Side::AsyncPrimary,
+            Role::Primary => Side::Primary,
+            Role::Secondary | Role::None => Side::Secondary,
+        };
+        let activity = if self.alone && self.peer_outdated {
+            Activity::Alone(Origin::Complete)
+        } else if self.alone {
+            Activity::SyncSource(Origin::Complete)
+        } else if self.in_sync_open {
+            Activity::Mirrored(side, Cache::Intact)
+        } else {
+            Activity::Clean(self.role)
+        };
+        match self.data {
+            Data::Inconsistent => ReplicaState::Inconsistent(Cache::Intact),
+            Data::Uptodate => ReplicaState::Uptodate(activity),
+            Data::Outdated => ReplicaState::Outdated(activity),
+        }
+    }
+}
+
+impl From<IdentityFlags> for Identity {
+    fn from(flags: IdentityFlags) -> Identity {
+        Identity {
+            state: flags.state.unwrap_or_else(|| flags.state_from_flags()),
+            conflict_copy: ConflictCopy::NotRequired,
+            set: flags.set,
+            name: flags.name,
+            node: flags.node,
+            current: flags.current,
+            base: flags.base,
+            history: flags.history,
+            boot_id: flags.boot_id,
+            checkpoint: flags.checkpoint,
+            session: flags.session,
+            last_sync: flags.last_sync,
+            led: flags.led,
+            intent: flags.intent,
+            tried: flags.tried,
+            yielded_to: flags.yielded_to,
+            right: flags.right,
+            peer: flags.peer,
+            replaced: flags.replaced,
+        }
+    }
+}
+
+impl From<Identity> for IdentityFlags {
+    fn from(identity: Identity) -> IdentityFlags {
+        let state = identity.state;
+        let activity = state.activity();
+        IdentityFlags {
+            state: Some(state),
+            role: state.role(),
+            data: state.data(),
+            alone: state.is_alone(),
+            peer_outdated: matches!(activity, Some(Activity::Alone(_))),
+            in_sync_open: matches!(activity, Some(Activity::Mirrored(..))),
+            flushed_ahead: matches!(activity, Some(Activity::Mirrored(Side::AsyncPrimary, _))),
+            set: identity.set,
+            name: identity.name,
+            node: identity.node,
+            current: identity.current,
+            base: identity.base,
+            history: identity.history,
+            boot_id: identity.boot_id,
+            checkpoint: identity.checkpoint,
+            session: identity.session,
+            last_sync: identity.last_sync,
+            led: identity.led,
+            intent: identity.intent,
+            tried: identity.tried,
+            yielded_to: identity.yielded_to,
+            right: identity.right,
+            peer: identity.peer,
+            replaced: identity.replaced,
+        }
+    }
+}
+
+/// Serde adapter for the primary's identity in the replication handshake.
+pub(crate) mod on_wire {
+    use super::*;
+
+    /// Sends the exact state only if the secondary must act on it. An older secondary rejects the
+    /// longer message, which is safer than overwriting its data without a conflict copy.
+    pub fn serialize<S: Serializer>(identity: &Identity, to: S) -> Result<S::Ok, S::Error> {
+        let mut flags = IdentityFlags::from(identity.clone());
+        flags
+            .state
+            .take_if(|state| state.origin() == Origin::Complete);
+        flags.serialize(to)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Box<Identity>, D::Error> {
+        Ok(Box::new(IdentityFlags::deserialize(from)?.into()))
+    }
+}
+
+/// Serde adapter for the identity in responses on the control socket.
+pub(crate) mod on_control_socket {
+    use super::*;
+
+    #[allow(clippy::ref_option, reason = "serde passes a reference to the field")]
+    pub fn serialize<S: Serializer>(identity: &Option<Identity>, to: S) -> Result<S::Ok, S::Error> {
+        identity.clone().map(IdentityFlags::from).serialize(to)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Identity>, D::Error> {
+        Ok(Option::<IdentityFlags>::deserialize(from)?.map(Identity::from))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Serialize, Deserialize)]
+    struct OnWire(#[serde(with = "on_wire")] Box<Identity>);
+
+    #[test]
+    fn the_wire_preserves_what_the_secondary_decides_by() {
+        for state in super::super::state::tests::all() {
+            let sent = Identity {
+                state,
+                ..Identity::create("n")
+            };
+            let bytes = crate::op::encode(&OnWire(Box::new(sent)));
+            let received = crate::op::decode::<OnWire>(&bytes).unwrap().0.state;
+            assert_eq!(
+                (received.data(), received.role(), received.origin()),
+                (state.data(), state.role(), state.origin())
+            );
+            // A MessagePack array header with the length that earlier versions expect.
+            let is_compatible = bytes.starts_with(&[0xdc, 0, 23]);
+            assert_eq!(is_compatible, state.origin() == Origin::Complete);
+        }
+    }
+}

@@ -1,0 +1,357 @@
+//! The durable state of a replica and its transitions.
+//!
+//! This module performs no I/O and knows nothing about directories. The engine, the daemon and the
+//! simulator all change the state through it. ADR 61 has the diagram.
+
+use crate::report::Data;
+use serde::{Deserialize, Serialize};
+
+/// What a replica's data is worth, and how it came to be so.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ReplicaState {
+    /// A resync or the first copy is incomplete. The data is a mixture of two points in time.
+    Inconsistent(Cache),
+    /// A complete copy. No newer history is known.
+    Uptodate(Activity),
+    /// A complete copy whose peer was allowed to continue without it.
+    Outdated(Activity),
+}
+
+/// What a complete copy was last used for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Activity {
+    /// The primary of a generation that the peer does not have. It acknowledges writes alone.
+    Alone(Origin),
+    /// A primary that resynchronises its peer without having begun a generation of its own. It
+    /// acknowledges writes alone, and must begin a generation if it loses the peer.
+    SyncSource(Origin),
+    /// One half of an in-sync pair. Acknowledged writes may be in the page cache only.
+    Mirrored(Side, Cache),
+    /// One half of an in-sync pair, closed after a successful flush of the backing file system.
+    Clean(Role),
+}
+
+/// The role of a node in an in-sync pair.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Side {
+    /// A primary whose flushes wait for the secondary.
+    Primary,
+    /// A primary with `ack = "async"`. It may hold flushed writes that the secondary lacks.
+    AsyncPrimary,
+    /// The secondary.
+    Secondary,
+}
+
+/// The most recent role of a replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// It accepted the application's writes.
+    Primary,
+    /// It applied the primary's writes.
+    Secondary,
+    /// There is no replica yet.
+    #[default]
+    None,
+}
+
+/// Whether the backing file system still has every write that it accepted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Cache {
+    /// Every write is on disk or in the page cache.
+    Intact,
+    /// Unflushed writes may be missing after a reboot, a remount or a failed flush. A later
+    /// successful flush does not restore them.
+    Lost,
+}
+
+/// Whether a primary had all acknowledged writes when it began to acknowledge alone. Later variants
+/// are less trustworthy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Origin {
+    /// It had all of them.
+    Complete,
+    /// It had lost its page cache, so the peer may have unflushed writes that are missing here.
+    LostCache,
+    /// An operator chose it with `--accept`, so the peer may have anything that is missing here.
+    Forced,
+}
+
+impl ReplicaState {
+    /// Returns the data state that `status` reports.
+    pub fn data(self) -> Data {
+        match self {
+            ReplicaState::Inconsistent(_) => Data::Inconsistent,
+            ReplicaState::Uptodate(_) => Data::Uptodate,
+            ReplicaState::Outdated(_) => Data::Outdated,
+        }
+    }
+
+    /// Returns what the copy was last used for, or `None` if it is inconsistent.
+    pub fn activity(self) -> Option<Activity> {
+        match self {
+            ReplicaState::Inconsistent(_) => None,
+            ReplicaState::Uptodate(activity) | ReplicaState::Outdated(activity) => Some(activity),
+        }
+    }
+
+    /// Returns the most recent role.
+    pub fn role(self) -> Role {
+        match self.activity() {
+            None | Some(Activity::Mirrored(Side::Secondary, _)) => Role::Secondary,
+            Some(Activity::Clean(role)) => role,
+            Some(_) => Role::Primary,
+        }
+    }
+
+    /// Returns true if the node acknowledged writes without a secondary and has not been in sync
+    /// since.
+    pub fn is_alone(self) -> bool {
+        matches!(
+            self.activity(),
+            Some(Activity::Alone(_) | Activity::SyncSource(_))
+        )
+    }
+
+    /// Returns true if the copy may hold flushed writes that no other node has.
+    pub fn has_unreplicated_writes(self) -> bool {
+        self.is_alone()
+            || matches!(
+                self.activity(),
+                Some(Activity::Mirrored(Side::AsyncPrimary, _))
+            )
+    }
+
+    /// Returns true if the copy has every write that was acknowledged while the pair was in sync.
+    pub fn has_all_mirrored_writes(self) -> bool {
+        matches!(
+            self.activity(),
+            Some(Activity::Mirrored(_, Cache::Intact) | Activity::Clean(_))
+        )
+    }
+
+    /// Returns the state of the page cache, or `None` if no decision depends on it: the data was
+    /// flushed, or no other node has a better copy.
+    pub fn cache(self) -> Option<Cache> {
+        match (self, self.activity()) {
+            (ReplicaState::Inconsistent(cache), _) | (_, Some(Activity::Mirrored(_, cache))) => {
+                Some(cache)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns whether this copy, as a primary, may lack acknowledged writes.
+    pub fn origin(self) -> Origin {
+        match self.activity() {
+            Some(Activity::Alone(origin) | Activity::SyncSource(origin)) => origin,
+            // With `async`, only flushed writes are promised, and the primary has those.
+            Some(Activity::Mirrored(Side::Primary | Side::Secondary, Cache::Lost)) => {
+                Origin::LostCache
+            }
+            Some(Activity::Mirrored(..) | Activity::Clean(_)) => Origin::Complete,
+            None => Origin::Forced,
+        }
+    }
+
+    /// Transition: the node begins a generation of its own.
+    #[must_use]
+    pub fn begin_generation(self) -> ReplicaState {
+        ReplicaState::Uptodate(Activity::Alone(self.origin()))
+    }
+
+    /// Transition: an operator chose the generation of this node over the peer's data.
+    #[must_use]
+    pub fn force(self) -> ReplicaState {
+        self.map_activity(|activity| match activity {
+            Activity::Alone(_) => Activity::Alone(Origin::Forced),
+            other => other,
+        })
+    }
+
+    /// Transition: a secondary has accepted this node as its primary.
+    #[must_use]
+    pub fn begin_sending(self) -> ReplicaState {
+        match self {
+            ReplicaState::Uptodate(Activity::Mirrored(..) | Activity::Clean(_)) => {
+                ReplicaState::Uptodate(Activity::SyncSource(self.origin()))
+            }
+            other => other,
+        }
+    }
+
+    /// Transition: a resync is about to overwrite this copy.
+    #[must_use]
+    pub fn begin_receiving(self) -> ReplicaState {
+        match self {
+            // Data that an earlier attempt wrote is still in doubt.
+            ReplicaState::Inconsistent(_) => self,
+            _ => ReplicaState::Inconsistent(Cache::Intact),
+        }
+    }
+
+    /// Transition: the primary is about to tell the secondary that the resync is complete.
+    #[must_use]
+    pub fn begin_mirroring(self, side: Side) -> ReplicaState {
+        self.map_activity(|_| Activity::Mirrored(side, Cache::Intact))
+    }
+
+    /// Transition: the secondary was not told after all. `previous` is the state before
+    /// [`ReplicaState::begin_mirroring`].
+    #[must_use]
+    pub fn abort_mirroring(self, previous: ReplicaState) -> ReplicaState {
+        self.map_activity(|activity| previous.activity().unwrap_or(activity))
+    }
+
+    /// Transition: both copies are equal.
+    pub fn in_sync(side: Side) -> ReplicaState {
+        ReplicaState::Uptodate(Activity::Mirrored(side, Cache::Intact))
+    }
+
+    /// Transition: the peer may continue without this node.
+    #[must_use]
+    pub fn outdate(self) -> ReplicaState {
+        self.activity().map_or(self, ReplicaState::Outdated)
+    }
+
+    /// Transition: the session has ended, and a flush of the backing file system then succeeded.
+    ///
+    /// A copy that has lost its cache does not become clean.
+    #[must_use]
+    pub fn close_after_flush(self) -> ReplicaState {
+        self.map_activity(|activity| match activity {
+            Activity::Mirrored(_, Cache::Intact) => Activity::Clean(self.role()),
+            other => other,
+        })
+    }
+
+    /// Transition: unflushed writes may have been lost.
+    #[must_use]
+    pub fn lose_cache(self) -> ReplicaState {
+        match self {
+            ReplicaState::Inconsistent(_) => ReplicaState::Inconsistent(Cache::Lost),
+            _ => self.map_activity(|activity| match activity {
+                Activity::Mirrored(side, _) => Activity::Mirrored(side, Cache::Lost),
+                other => other,
+            }),
+        }
+    }
+
+    /// Transition: the loss of the cache is known to be harmless, because `ack = "disk"` flushed
+    /// every write before it was acknowledged.
+    #[must_use]
+    pub fn disregard_lost_cache(self) -> ReplicaState {
+        self.map_activity(|activity| match activity {
+            Activity::Mirrored(side, _) => Activity::Mirrored(side, Cache::Intact),
+            other => other,
+        })
+    }
+
+    /// Transition: the pre-resync snapshot has been restored and flushed.
+    pub fn rolled_back() -> ReplicaState {
+        ReplicaState::Outdated(Activity::Clean(Role::Secondary))
+    }
+
+    fn map_activity(self, change: impl FnOnce(Activity) -> Activity) -> ReplicaState {
+        match self {
+            ReplicaState::Inconsistent(_) => self,
+            ReplicaState::Uptodate(activity) => ReplicaState::Uptodate(change(activity)),
+            ReplicaState::Outdated(activity) => ReplicaState::Outdated(change(activity)),
+        }
+    }
+}
+
+/// The obligation to make a conflict copy before a resync overwrites this replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ConflictCopy {
+    /// No data needs to be preserved.
+    #[default]
+    NotRequired,
+    /// No resync may begin until the copy is on disk.
+    Required {
+        /// What must be copied.
+        scope: ConflictScope,
+        /// The session that created the obligation. The copy's manifest repeats it, so that a copy
+        /// finished just before a crash is recognised.
+        session: u64,
+    },
+    /// An operator has allowed the next resync to overwrite the data without a copy.
+    Waived,
+}
+
+/// The least that a conflict copy must contain. Later variants include earlier ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ConflictScope {
+    /// The objects that the local activity log names.
+    Changes,
+    /// The whole directory, because the local activity log does not name every difference.
+    Everything,
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// Returns every state.
+    pub(in crate::identity) fn all() -> Vec<ReplicaState> {
+        let caches = [Cache::Intact, Cache::Lost];
+        let mut activities = vec![
+            Activity::Clean(Role::Primary),
+            Activity::Clean(Role::Secondary),
+        ];
+        for origin in [Origin::Complete, Origin::LostCache, Origin::Forced] {
+            activities.extend([Activity::Alone(origin), Activity::SyncSource(origin)]);
+        }
+        for side in [Side::Primary, Side::AsyncPrimary, Side::Secondary] {
+            activities.extend(caches.map(|cache| Activity::Mirrored(side, cache)));
+        }
+        activities
+            .into_iter()
+            .flat_map(|one| [ReplicaState::Uptodate(one), ReplicaState::Outdated(one)])
+            .chain(caches.map(ReplicaState::Inconsistent))
+            .collect()
+    }
+
+    #[test]
+    fn a_flush_after_a_lost_cache_changes_nothing() {
+        for state in all() {
+            let lost = state.lose_cache();
+            if lost.cache().is_some() {
+                assert_eq!(lost.close_after_flush(), lost);
+                assert!(!lost.outdate().has_all_mirrored_writes(), "{state:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_clean_copy_survives_the_loss_of_the_cache() {
+        for state in all().into_iter().filter(|s| s.has_all_mirrored_writes()) {
+            let clean = state.close_after_flush().lose_cache();
+            assert!(clean.has_all_mirrored_writes(), "{state:?}");
+            assert_eq!((clean.role(), clean.data()), (state.role(), state.data()));
+        }
+    }
+
+    #[test]
+    fn unreplicated_writes_and_a_doubtful_origin_outlast_everything_but_a_resync() {
+        for state in all().into_iter().filter(|state| state.is_alone()) {
+            for next in [
+                state.outdate(),
+                state.lose_cache(),
+                state.close_after_flush(),
+                state.begin_sending(),
+                state.begin_generation(),
+            ] {
+                assert!(next.has_unreplicated_writes(), "{state:?} to {next:?}");
+                assert_eq!(next.origin(), state.origin(), "{state:?} to {next:?}");
+            }
+        }
+    }
+}

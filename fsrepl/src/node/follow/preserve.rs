@@ -1,0 +1,188 @@
+//! The conflict copy that must exist before a resync overwrites this replica (ADR 61).
+
+use super::Follower;
+use crate::activity_log::{DirtySet, MarkKey};
+use crate::apply::Exclude;
+use crate::identity::{ConflictCopy, ConflictScope, boot_id};
+use crate::kept::{self, Budget, Provenance};
+use crate::limits::{CONFLICT_COPY_RETRY, CONFLICT_COPY_RETRY_SPACE};
+use crate::objects::Objects;
+use crate::replica::Compare;
+use crate::report::Data;
+use std::io;
+use std::time::Instant;
+use uuid::Uuid;
+
+/// The reason code of a session that ended because the conflict copy could not be made.
+pub(super) const CONFLICT_COPY_FAILED: &str = "conflict_copy_failed";
+
+/// The most recent failed attempt. The primary reconnects every few seconds, and each attempt may
+/// copy gigabytes before it fails.
+pub(super) struct FailedCopy {
+    at: Instant,
+    free_bytes: u64,
+    message: String,
+}
+
+impl Follower {
+    /// Makes the outstanding conflict copy, if any, and then records that the resync begins.
+    ///
+    /// # Errors
+    /// Returns a message for the operator. The data is unchanged, the obligation remains on disk,
+    /// and nothing of the session may be applied.
+    pub(super) fn preserve_conflicts(
+        &self,
+        objects: &Objects,
+        exclude: &Exclude,
+        compare: Compare,
+    ) -> Result<(), String> {
+        let identity = self.identity().ok_or("the replica has no identity")?;
+        let fulfilled = identity.conflict_copy;
+        match fulfilled {
+            ConflictCopy::Required { scope, session } => {
+                let provenance = Provenance {
+                    generation: identity.current,
+                    session: Some(session),
+                    reason: "this node had data that the primary lacks",
+                };
+                // Without common change tracking, the activity log does not name the differences.
+                let is_tracked = scope == ConflictScope::Changes && compare == Compare::Changed;
+                self.with_backoff(|| {
+                    self.copy_conflicts(objects, exclude, is_tracked, provenance)
+                })?;
+                crate::faults::point("conflict-copy-made");
+            }
+            _ if identity.data() == Data::Inconsistent => return Ok(()),
+            // The obligation was waived after this session had been admitted.
+            ConflictCopy::NotRequired | ConflictCopy::Waived => {}
+        }
+        let boot = boot_id().unwrap_or_default();
+        let mut may_apply = false;
+        self.store(|identity| {
+            if identity.conflict_copy == fulfilled {
+                identity.conflict_copy = ConflictCopy::NotRequired;
+            }
+            identity.follow(boot);
+            may_apply = !identity.needs_conflict_copy();
+        })?;
+        may_apply.then_some(()).ok_or_else(|| {
+            "more data must be preserved before the resync; this is retried automatically".into()
+        })
+    }
+
+    /// Runs `copy`, unless it failed recently and no space has been freed since.
+    fn with_backoff(&self, copy: impl FnOnce() -> io::Result<()>) -> Result<(), String> {
+        let free_bytes =
+            || rustix::fs::fstatvfs(&self.root).map_or(0, |stat| stat.f_bavail * stat.f_frsize);
+        let mut failed = self.failed_copy.lock();
+        if let Some(last) = failed.as_ref()
+            && last.at.elapsed() < CONFLICT_COPY_RETRY
+            && free_bytes() < last.free_bytes + CONFLICT_COPY_RETRY_SPACE
+        {
+            return Err(last.message.clone());
+        }
+        *failed = copy().err().map(|err| FailedCopy {
+            at: Instant::now(),
+            free_bytes: free_bytes(),
+            message: self.describe_failed_copy(&err),
+        });
+        failed
+            .as_ref()
+            .map_or(Ok(()), |last| Err(last.message.clone()))
+    }
+
+    fn describe_failed_copy(&self, err: &io::Error) -> String {
+        // The engines of a module's further directories are named `MODULE:DIRECTORY`.
+        let module = self.options.name.split(':').next().unwrap_or_default();
+        let (cause, hint) = match err.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => (
+                "not enough free space (a copy may use half of it)".to_owned(),
+                "free some space",
+            ),
+            _ => (err.to_string(), "repair the file system"),
+        };
+        format!(
+            "cannot make a conflict copy of the data that only the secondary has in {}: {cause}; \
+             the data is unchanged and the resync is blocked: {hint}, or discard that data with \
+             `understudy kept {module} waive`",
+            self.dir.display()
+        )
+    }
+
+    fn copy_conflicts(
+        &self,
+        objects: &Objects,
+        exclude: &Exclude,
+        is_tracked: bool,
+        provenance: Provenance<'_>,
+    ) -> io::Result<()> {
+        // The engine may have exited between finishing the copy and recording that.
+        let is_done = |tree: &kept::Manifest| {
+            (tree.generation, tree.session) == (provenance.generation, provenance.session)
+                && (is_tracked || tree.whole)
+        };
+        if kept::list(&self.hidden)?.iter().any(is_done) {
+            return Ok(());
+        }
+        let mut dirty = self.activity_log.dirty();
+        if is_tracked && !kept::names_anything(objects, &dirty) {
+            return Ok(());
+        }
+        // A complete tree is more useful than single files: an application can start on it.
+        let budget = Budget::of_free_space(&self.root)?;
+        if !is_tracked || kept::fits_whole(objects, &self.hidden, &budget)? {
+            dirty = DirtySet::everything();
+        }
+        let copy =
+            kept::keep_changes(objects, &self.hidden, (&dirty, exclude), provenance, budget)?;
+        if let Some(tree) = copy {
+            tracing::warn!(
+                id = tree.id,
+                files = tree.files,
+                bytes = tree.bytes,
+                "made a conflict copy of data that the primary lacks; see `understudy kept`"
+            );
+        }
+        Ok(())
+    }
+
+    /// Preserves objects that were modified out of band, before a resync reverts them. If that
+    /// fails, the resync is blocked until a copy succeeds or is waived.
+    ///
+    /// # Errors
+    /// Neither the copy nor the obligation could be written. The objects must not be reverted.
+    pub(super) fn preserve_out_of_band_changes(&self, keys: &[MarkKey]) -> Result<(), String> {
+        let copy = || {
+            let objects = self.objects()?;
+            let dirty = DirtySet::new(keys.iter().copied(), objects.table.birth_floor());
+            let provenance = Provenance {
+                generation: Uuid::nil(),
+                session: None,
+                reason: "it was modified while no engine was running, and the resync reverted it",
+            };
+            let budget = Budget::of_free_space(&self.root)?;
+            let selection = (&dirty, &Exclude::default());
+            kept::keep_changes(&objects, &self.hidden, selection, provenance, budget)
+        };
+        let Err(err) = copy() else { return Ok(()) };
+        tracing::error!(%err, "cannot make a conflict copy of files modified out of band");
+        self.store(|identity| identity.require_conflict_copy(ConflictScope::Changes))
+    }
+
+    /// Allows the next resync to proceed without the outstanding conflict copy. Returns false if
+    /// none is outstanding.
+    pub fn waive_conflict_copy(&self, dry_run: bool) -> Result<bool, String> {
+        let is_outstanding = self.identity().is_some_and(|own| own.needs_conflict_copy());
+        if is_outstanding && !dry_run {
+            self.store(|identity| {
+                if identity.needs_conflict_copy() {
+                    identity.conflict_copy = ConflictCopy::Waived;
+                }
+            })?;
+            tracing::warn!(
+                "an operator waived the conflict copy; the next resync discards the data"
+            );
+        }
+        Ok(is_outstanding)
+    }
+}
