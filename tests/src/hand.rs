@@ -11,6 +11,9 @@ pub fn run(words: &[&str]) -> bool {
         ["till", address, ref roots @ ..] if !roots.is_empty() => {
             crate::cluster::till::serve(roots, address)
         }
+        ["records", address, ref roots @ ..] if !roots.is_empty() => {
+            crate::fault_injection::server::serve(roots, address)
+        }
         ["act"] => crate::model::act::serve(),
         ["machine"] => crate::machines::inside::serve(),
         _ => return false,

@@ -10,6 +10,7 @@
 pub mod cluster;
 pub mod disk;
 pub mod engine;
+pub mod fault_injection;
 pub mod files;
 pub mod hand;
 pub mod history;

@@ -5,7 +5,7 @@ use std::process::exit;
 fn main() {
     let words: Vec<String> = std::env::args().skip(1).collect();
     if !tests::hand::run(&words.iter().map(String::as_str).collect::<Vec<_>>()) {
-        eprintln!("hand: `init NAME`, `till ADDRESS DIR...`, `act` or `machine`");
+        eprintln!("hand: `init NAME`, `till|records ADDRESS DIR...`, `act` or `machine`");
         exit(2);
     }
 }

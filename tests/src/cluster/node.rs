@@ -123,12 +123,17 @@ impl Node {
 
     /// Asks the daemon.
     pub fn ask(&self, verb: &str, args: &Value) -> Result<Value, String> {
+        self.ask_within(verb, args, ORDER)
+    }
+
+    /// Sends a request to the daemon, and fails if there is no response within `timeout`.
+    pub fn ask_within(&self, verb: &str, args: &Value, timeout: Duration) -> Result<Value, String> {
         control::call(
             &self.host.view(&self.place("run/node")),
             "daemon",
             verb,
             args,
-            ORDER,
+            timeout,
         )
     }
 

@@ -34,6 +34,8 @@ pub struct Setup {
     pub max_restarts: u32,
     /// The module's check: its `on_failure`.
     pub check: Option<&'static str>,
+    /// The subcommand of `hand` that is the module's application.
+    pub application: &'static str,
     /// Replicated directories: 1 to 3.
     pub directories: usize,
     /// A script moves the address: it only notes `NODE WORD ADDRESS` in `moves`, and fails on a node while `NODE.stuck` is there.
@@ -63,6 +65,7 @@ impl Setup {
         networks: 1,
         max_restarts: 3,
         check: None,
+        application: "till",
         directories: 1,
         scripted: false,
         ack: "memory",
@@ -240,7 +243,7 @@ fn module_toml(setup: &Setup, places: &Places, number: usize) -> String {
         .for_each(|place| text += &format!("\n[[replicate]]\ndirectory = {place}\n"));
     text += &format!(
         "\n[[virtual_ip]]\naddress = \"{}/24\"\n{}\n\
-         [application]\nrun = [\"{}\", \"till\", \"0.0.0.0:{}\", {}]\nmax_restarts = {}\n",
+         [application]\nrun = [\"{}\", \"{}\", \"0.0.0.0:{}\", {}]\nmax_restarts = {}\n",
         address(places.address, number),
         if setup.scripted {
             "script = \"move\"\n"
@@ -248,6 +251,7 @@ fn module_toml(setup: &Setup, places: &Places, number: usize) -> String {
             ""
         },
         hand().display(),
+        setup.application,
         port(number),
         data.join(", "),
         setup.max_restarts

@@ -1,0 +1,216 @@
+//! Decides whether a round kept the promises of its `ack` mode. This module performs no I/O.
+
+use super::record::{Contents, Instance, Record, Storage};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The module's `ack` setting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AckMode {
+    Fsync,
+    Memory,
+    Disk,
+    Async,
+}
+
+impl AckMode {
+    /// Returns the value in `module.toml`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            AckMode::Fsync => "fsync",
+            AckMode::Memory => "memory",
+            AckMode::Disk => "disk",
+            AckMode::Async => "async",
+        }
+    }
+
+    /// Returns true if a record is acknowledged only after the secondary has received it, or has
+    /// been recorded as outdated.
+    fn waits_for_secondary(self, is_flushed: bool) -> bool {
+        match self {
+            AckMode::Memory | AckMode::Disk => true,
+            AckMode::Fsync => is_flushed,
+            AckMode::Async => false,
+        }
+    }
+}
+
+/// An acknowledgement that the client received. Times are on the client's clock.
+#[derive(Clone, Copy, Debug)]
+pub struct Ack {
+    pub record: Record,
+    pub instance: Instance,
+    pub sent: Duration,
+    pub received: Duration,
+}
+
+/// The worst effect that an event can have on the data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Impact {
+    /// Replication continues.
+    Harmless,
+    /// Replication stops in an orderly way, as in a swap.
+    Orderly,
+    /// Replication can stop with writes in flight.
+    Abrupt,
+    /// One node also loses its unflushed data.
+    CacheLoss,
+    /// Both nodes lose their unflushed data.
+    DoubleCacheLoss,
+}
+
+/// Summarises the faults of one round, as far as they permit the loss of records.
+#[derive(Clone, Copy, Debug)]
+pub struct Exposure {
+    worst: Impact,
+    /// The time of the latest cache loss.
+    cache_loss: Option<Duration>,
+    /// The time of the latest cache loss that was not a single failure of a synchronised pair.
+    unprotected_cache_loss: Option<Duration>,
+}
+
+impl Default for Exposure {
+    fn default() -> Exposure {
+        Exposure {
+            worst: Impact::Harmless,
+            cache_loss: None,
+            unprotected_cache_loss: None,
+        }
+    }
+}
+
+impl Exposure {
+    /// Adds an event that was complete at time `at`. `was_in_sync` is what both nodes reported
+    /// just before it. A report can be out of date, so it counts only if no earlier event of the
+    /// round could have interrupted replication.
+    pub fn add(&mut self, impact: Impact, at: Duration, was_in_sync: bool) {
+        if impact >= Impact::CacheLoss {
+            self.cache_loss = Some(at);
+            if impact > Impact::CacheLoss || !was_in_sync || self.worst > Impact::Harmless {
+                self.unprotected_cache_loss = Some(at);
+            }
+        }
+        self.worst = self.worst.max(impact);
+    }
+
+    /// Returns true if an unflushed record may have been in a lost page cache and nowhere else.
+    fn may_have_destroyed(&self, mode: AckMode, ack: &Ack) -> bool {
+        let loss = match mode {
+            AckMode::Disk => None,
+            AckMode::Memory | AckMode::Fsync => self.unprotected_cache_loss,
+            // The primary resumes with its own disk if it returns before a takeover.
+            AckMode::Async => self.cache_loss,
+        };
+        loss.is_some_and(|at| ack.sent < at)
+    }
+}
+
+/// A broken promise.
+#[derive(Clone, Debug)]
+pub enum Violation {
+    /// An acknowledged record is missing, and the mode does not permit that.
+    Lost(Ack),
+    /// A record that was flushed on both nodes at the end of an earlier round is missing.
+    LostLater(Ack),
+    /// A flushed record is neither in the surviving history nor in a conflict copy.
+    NotPreserved(Ack),
+    /// A record is missing although one that was sent after its acknowledgement survived.
+    NotAPrefix { missing: Ack, present: Ack },
+    /// An instance acknowledged a record that was sent after its successor's acknowledgement.
+    TwoPrimaries { stale: Ack, successor: Ack },
+    /// A file contains data that was never written to it.
+    Corrupt(String),
+    /// The replicas differ although both nodes report that they are in sync.
+    TreesDiffer(Vec<String>),
+    /// The pair did not return to service after all faults were healed.
+    NotRecovered(String),
+}
+
+/// What was found on the disks after a round.
+#[derive(Clone, Debug, Default)]
+pub struct Survivors {
+    /// The primary's tree.
+    pub live: Contents,
+    /// The conflict copies of both nodes.
+    pub preserved: Contents,
+}
+
+/// Checks that each missing record is a loss that `mode` permits after the round's faults.
+pub fn check_durability(
+    mode: AckMode,
+    acks: &[Ack],
+    exposure: &Exposure,
+    survivors: &Survivors,
+) -> Vec<Violation> {
+    let is_live = |ack: &Ack| survivors.live.ids.contains(&ack.record.id);
+    let check_missing = |ack: &Ack| {
+        let mut later = acks
+            .iter()
+            .filter(|other| other.instance == ack.instance && other.sent > ack.received);
+        let is_flushed = ack.record.flush || later.clone().any(|other| flushes(other, ack));
+        if !is_flushed && exposure.may_have_destroyed(mode, ack) {
+            None
+        } else if mode.waits_for_secondary(is_flushed) || exposure.worst < Impact::Abrupt {
+            Some(Violation::Lost(*ack))
+        } else if let Some(present) = later.find(|other| is_live(other)) {
+            Some(Violation::NotAPrefix {
+                missing: *ack,
+                present: *present,
+            })
+        } else if is_flushed && !survivors.preserved.ids.contains(&ack.record.id) {
+            Some(Violation::NotPreserved(*ack))
+        } else {
+            None
+        }
+    };
+    let missing = acks.iter().filter(|ack| !is_live(ack));
+    let corrupt = survivors.live.corrupt.iter().cloned();
+    missing
+        .filter_map(check_missing)
+        .chain(corrupt.map(Violation::Corrupt))
+        .collect()
+}
+
+/// Returns true if flushing `later` also flushed `earlier`, because both are in the same file.
+fn flushes(later: &Ack, earlier: &Ack) -> bool {
+    let file = |record: &Record| (record.round, record.directory, record.storage);
+    later.record.flush
+        && later.record.storage != Storage::File
+        && file(&later.record) == file(&earlier.record)
+}
+
+/// Checks that the `settled` records, which survived earlier rounds, are still present.
+pub fn check_settled(settled: &[Ack], live: &Contents) -> Vec<Violation> {
+    let missing = settled
+        .iter()
+        .filter(|ack| !live.ids.contains(&ack.record.id));
+    missing.copied().map(Violation::LostLater).collect()
+}
+
+/// Checks that the terms of server instances on different nodes do not overlap.
+///
+/// Only acknowledgements that wait for the secondary count; the others need no permission. A
+/// response may be delayed arbitrarily, so one acknowledgement is known to follow another only if
+/// its request was sent after the other was received.
+pub fn check_single_primary(mode: AckMode, acks: &[Ack]) -> Vec<Violation> {
+    let mut terms: BTreeMap<Instance, Vec<&Ack>> = BTreeMap::new();
+    for ack in acks {
+        if mode.waits_for_secondary(ack.record.flush) {
+            terms.entry(ack.instance).or_default().push(ack);
+        }
+    }
+    let find_overlap = |term: &Vec<&Ack>| {
+        let first = term.iter().min_by_key(|ack| ack.received)?;
+        let last = term.iter().max_by_key(|ack| ack.sent)?;
+        let successor = terms.values().flatten().find(|other| {
+            other.instance.node != first.instance.node
+                && first.received < other.sent
+                && other.received < last.sent
+        })?;
+        Some(Violation::TwoPrimaries {
+            stale: **last,
+            successor: **successor,
+        })
+    };
+    terms.values().filter_map(find_overlap).collect()
+}

@@ -1,0 +1,189 @@
+//! Writes records to both nodes at once and logs every acknowledgement.
+//!
+//! The client connects to each node's own address, so it also reaches a former primary that no
+//! longer has the virtual address. It never repeats a record: one without an acknowledgement may
+//! or may not be stored, and nothing is concluded from it.
+
+use super::check::Ack;
+use super::record::{Instance, LOGS, Record, Request, Response, Storage};
+use crate::rng::Rng;
+use std::io::{self, BufRead, BufReader, ErrorKind, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+use testbed::net::Namespace;
+
+/// Pause between the requests of one writer. It keeps the load light.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(30);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
+/// Longer than most faults last, so that late acknowledgements are received too.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
+/// How often a waiting writer checks whether it should stop.
+const STOP_POLL: Duration = Duration::from_millis(100);
+
+/// The client of one run.
+pub struct Client {
+    shared: Arc<Shared>,
+    writers: Vec<JoinHandle<()>>,
+}
+
+struct Shared {
+    network: Namespace,
+    started: Instant,
+    next_id: AtomicU64,
+    is_stopping: AtomicBool,
+    acks: Mutex<Vec<Ack>>,
+}
+
+impl Client {
+    /// Creates an idle client in `network`.
+    pub fn new(network: Namespace) -> Client {
+        Client {
+            shared: Arc::new(Shared {
+                network,
+                started: Instant::now(),
+                next_id: AtomicU64::new(1),
+                is_stopping: AtomicBool::new(false),
+                acks: Mutex::default(),
+            }),
+            writers: Vec::new(),
+        }
+    }
+
+    /// Returns the time on the clock that acknowledgements are stamped with.
+    pub fn now(&self) -> Duration {
+        self.shared.started.elapsed()
+    }
+
+    /// Starts one writer for each log and server.
+    pub fn start(&mut self, servers: [SocketAddr; 2], round: u64, directories: usize) {
+        for server in servers {
+            for log in 0..LOGS {
+                let shared = self.shared.clone();
+                self.writers.push(std::thread::spawn(move || {
+                    shared.run_writer(server, round, directories, log)
+                }));
+            }
+        }
+    }
+
+    /// Stops the writers and waits for them.
+    pub fn stop(&mut self) {
+        self.shared.is_stopping.store(true, Relaxed);
+        for writer in self.writers.drain(..) {
+            writer.join().expect("a writer panicked");
+        }
+        self.shared.is_stopping.store(false, Relaxed);
+    }
+
+    /// Returns how many records `node` has acknowledged that were sent after `since`.
+    pub fn count_acks(&self, node: char, since: Duration) -> usize {
+        let acks = self.shared.acks();
+        acks.iter()
+            .filter(|ack| ack.instance.node == node && ack.sent > since)
+            .count()
+    }
+
+    /// Removes and returns the acknowledgements received so far.
+    pub fn take_acks(&self) -> Vec<Ack> {
+        std::mem::take(&mut self.shared.acks())
+    }
+
+    /// Writes one flushed record through `server`, and logs its acknowledgement.
+    pub fn commit(&self, server: SocketAddr, round: u64) -> io::Result<()> {
+        let record = Record {
+            id: self.shared.next_id.fetch_add(1, Relaxed),
+            round,
+            directory: 0,
+            storage: Storage::File,
+            flush: true,
+        };
+        self.shared.write(&self.connect(server)?, record)
+    }
+
+    /// Creates the files of `round` and removes the rounds before `keep_from`.
+    pub fn prepare(&self, server: SocketAddr, round: u64, keep_from: u64) -> io::Result<()> {
+        let request = Request::Prepare { round, keep_from };
+        self.shared.call(&self.connect(server)?, request).map(drop)
+    }
+
+    fn connect(&self, server: SocketAddr) -> io::Result<TcpStream> {
+        self.shared.network.inside(|| connect(server))?
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        self.shared.is_stopping.store(true, Relaxed);
+    }
+}
+
+impl Shared {
+    fn acks(&self) -> MutexGuard<'_, Vec<Ack>> {
+        self.acks.lock().expect("no panic under this lock")
+    }
+
+    fn run_writer(&self, server: SocketAddr, round: u64, directories: usize, log: usize) {
+        self.network.enter().expect("enter the client's network");
+        let mut connection = None;
+        while !self.is_stopping.load(Relaxed) {
+            std::thread::sleep(REQUEST_INTERVAL);
+            let Some(stream) = connection.take().or_else(|| connect(server).ok()) else {
+                continue;
+            };
+            let id = self.next_id.fetch_add(1, Relaxed);
+            let mut rng = Rng::new(!id);
+            let record = Record {
+                id,
+                round,
+                directory: rng.below(directories as u64) as usize,
+                storage: if rng.one_in(6) {
+                    Storage::File
+                } else {
+                    Storage::Log(log)
+                },
+                // Only the first writer flushes. The others keep unflushed data in the page cache,
+                // and continue while a flush waits for an unreachable peer.
+                flush: log == 0 && rng.one_in(2),
+            };
+            connection = self.write(&stream, record).is_ok().then_some(stream);
+        }
+    }
+
+    fn write(&self, stream: &TcpStream, record: Record) -> io::Result<()> {
+        let sent = self.started.elapsed();
+        let instance = self.call(stream, Request::Write(record))?;
+        let received = self.started.elapsed();
+        self.acks().push(Ack {
+            record,
+            instance,
+            sent,
+            received,
+        });
+        Ok(())
+    }
+
+    fn call(&self, mut stream: &TcpStream, request: Request) -> io::Result<Instance> {
+        stream.write_all((serde_json::to_string(&request)? + "\n").as_bytes())?;
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
+        let (mut reader, mut line) = (BufReader::new(stream), Vec::new());
+        while let Err(err) = reader.read_until(b'\n', &mut line) {
+            if err.kind() != ErrorKind::WouldBlock
+                || self.is_stopping.load(Relaxed)
+                || Instant::now() > deadline
+            {
+                return Err(err);
+            }
+        }
+        serde_json::from_slice::<Response>(&line)?.map_err(io::Error::other)
+    }
+}
+
+fn connect(server: SocketAddr) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect_timeout(&server, CONNECT_TIMEOUT)?;
+    stream.set_nodelay(true)?;
+    stream.set_read_timeout(Some(STOP_POLL))?;
+    Ok(stream)
+}

@@ -1,0 +1,394 @@
+//! Runs rounds against a [`Rig`] and checks each of them.
+
+use super::check::{
+    Ack, AckMode, Exposure, Impact, Survivors, Violation, check_durability, check_settled,
+    check_single_primary,
+};
+use super::client::Client;
+use super::fault::Fault;
+use super::record::Contents;
+use super::rig::{Rig, poll};
+use super::schedule::{Event, Step, Transition, generate_round};
+use crate::cluster::{MODULE, PORT};
+use crate::engine::wait_for;
+use crate::lab::Lab;
+use crate::tree::{Ignore, differences};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use testbed::net::Namespace;
+
+/// Rounds whose records stay on disk and are checked again. Older ones are removed, so that the
+/// cost of a round is constant.
+const RETAINED_ROUNDS: u64 = 3;
+/// Records that are written before the first fault, so that there is unflushed data to lose.
+const WARM_UP_RECORDS: usize = 10;
+/// How long the trees may differ after a flush. A request that the client has abandoned may still
+/// be in progress, whereas a real difference persists.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_REPORTED_VIOLATIONS: usize = 8;
+
+/// The parameters of a run.
+#[derive(Clone, Debug)]
+pub struct Options {
+    pub seed: u64,
+    /// The mode that the module is configured with.
+    pub ack: AckMode,
+    /// The mode whose promises are checked. It differs from `ack` only in controls.
+    pub promised_ack: AckMode,
+    /// False only in controls.
+    pub has_witness: bool,
+    pub directories: usize,
+    /// The run ends with the round in which this many faults have been applied.
+    pub faults: u64,
+    pub first_round: u64,
+    /// Kinds of faults that are not injected. The rest of the schedule is unchanged.
+    pub excluded_kinds: Vec<String>,
+    /// How long the pair may take to return to service after the last fault was healed.
+    pub recovery_timeout: Duration,
+}
+
+impl Options {
+    /// Returns the options of a run with one directory, a witness and all kinds of faults.
+    pub fn new(ack: AckMode, seed: u64, faults: u64) -> Options {
+        Options {
+            seed,
+            ack,
+            promised_ack: ack,
+            has_witness: true,
+            directories: 1,
+            faults,
+            first_round: 1,
+            excluded_kinds: Vec::new(),
+            recovery_timeout: Duration::from_secs(150),
+        }
+    }
+}
+
+/// What a run has actually done.
+#[derive(Clone, Debug, Default)]
+pub struct Statistics {
+    pub rounds: u64,
+    /// Applied faults by kind.
+    pub faults: BTreeMap<&'static str, u64>,
+    /// Faults that were applied while another one was not yet healed.
+    pub overlapping: u64,
+    /// Faults that were applied while a daemon reported a transition.
+    pub during: BTreeMap<Transition, u64>,
+    /// Faults that were excluded or did not apply.
+    pub skipped: u64,
+    pub acknowledged: usize,
+    /// Acknowledged records that are missing, whether or not the mode permits that.
+    pub missing: usize,
+    pub conflict_copies: usize,
+}
+
+impl Statistics {
+    pub fn total_faults(&self) -> u64 {
+        self.faults.values().sum()
+    }
+}
+
+impl fmt::Display for Statistics {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(
+            f,
+            "{} faults in {} rounds ({} overlapping, {} more skipped), in transitions: {:?}",
+            self.total_faults(),
+            self.rounds,
+            self.overlapping,
+            self.skipped,
+            self.during
+        )?;
+        for (kind, count) in &self.faults {
+            writeln!(f, "    {count:5} {kind}")?;
+        }
+        write!(
+            f,
+            "    {} records acknowledged, {} of them missing; {} conflict copies",
+            self.acknowledged, self.missing, self.conflict_copies
+        )
+    }
+}
+
+/// Runs generated rounds until enough faults have been applied, and prints the statistics.
+///
+/// # Panics
+/// At the first round that violates a promise, with the variables that replay it.
+pub fn run(lab: &Arc<Lab>, options: Options) {
+    let mut driver = Driver::start(lab, options.clone());
+    while driver.statistics.total_faults() < options.faults {
+        let round = driver.round;
+        let violations =
+            driver.run_round(&generate_round(options.seed, round, options.directories));
+        if !violations.is_empty() {
+            driver.log(format_args!("failed after {}", driver.statistics));
+            let shown = violations.iter().take(MAX_REPORTED_VIOLATIONS);
+            panic!(
+                "round {round} has {} violations:\n{}replay it with UNDERSTUDY_SEED={} \
+                 UNDERSTUDY_FAULT_ACK={} UNDERSTUDY_FAULT_ROUND={round} \
+                 UNDERSTUDY_FAULT_DIRECTORIES={}",
+                violations.len(),
+                shown.fold(String::new(), |text, one| text + &format!("  {one:?}\n")),
+                options.seed,
+                options.ack.as_str(),
+                options.directories,
+            );
+        }
+    }
+    driver.log(format_args!("passed {}", driver.statistics));
+}
+
+/// A running cluster with its client. Between rounds, the pair is in sync and everything is
+/// flushed on both nodes.
+pub struct Driver {
+    pub options: Options,
+    pub statistics: Statistics,
+    client: Client,
+    pub rig: Rig,
+    /// The number of the current round, or of the next one between rounds.
+    round: u64,
+    /// The records of the retained rounds that were present at the end of their round.
+    settled: Vec<Ack>,
+}
+
+impl Driver {
+    /// Starts the cluster and waits until it is in sync.
+    pub fn start(lab: &Arc<Lab>, options: Options) -> Driver {
+        let rig = Rig::start(lab, options.ack, options.directories, options.has_witness);
+        let network = format!("/proc/{}/ns/net", rig.site.hub.first_process());
+        let mut driver = Driver {
+            round: options.first_round,
+            options,
+            statistics: Statistics::default(),
+            client: Client::new(Namespace::open(&network).expect("open the hub's network")),
+            rig,
+            settled: Vec::new(),
+        };
+        if let Err(violation) = driver.settle(None, driver.round) {
+            panic!("the first start failed: {violation:?}");
+        }
+        driver
+    }
+
+    /// Performs `steps` under load, waits for recovery and returns the violations. After
+    /// [`Violation::NotRecovered`], no further round can be run.
+    pub fn run_round(&mut self, steps: &[Step]) -> Vec<Violation> {
+        let primary = self.rig.site.nodes[self.rig.primary].name;
+        self.log(format_args!("Primary is {primary}; schedule: {steps:?}"));
+        let servers = [0, 1].map(|node| self.rig.site.own_socket(node));
+        let began = self.client.now();
+        self.client
+            .start(servers, self.round, self.options.directories);
+        self.await_acks(
+            self.rig.primary,
+            began,
+            WARM_UP_RECORDS,
+            Duration::from_secs(20),
+        );
+
+        let exposure = self.perform(steps);
+        // The load continues through the resync.
+        let recovered = self.recover();
+        self.client.stop();
+        let result = recovered.and_then(|()| self.settle(Some(self.round), self.round + 1));
+        let violations = match result {
+            Ok(()) => self.check(&exposure),
+            Err(violation) => vec![violation],
+        };
+        self.statistics.rounds += 1;
+        self.round += 1;
+        violations
+    }
+
+    fn perform(&mut self, steps: &[Step]) -> Exposure {
+        let mut exposure = Exposure::default();
+        let mut active: Vec<Fault> = Vec::new();
+        for &step in steps {
+            match step {
+                Step::Inject(fault) => {
+                    if self.inject(fault, &mut exposure) {
+                        self.statistics.overlapping += u64::from(!active.is_empty());
+                        active.push(fault);
+                    }
+                }
+                Step::Heal(fault) => {
+                    if let Some(index) = active.iter().position(|&other| other == fault) {
+                        self.log(format_args!("heal {fault:?}"));
+                        active.remove(index).heal(&mut self.rig);
+                    }
+                }
+                Step::Swap => {
+                    self.log(format_args!("swap"));
+                    self.rig
+                        .operate(self.rig.primary, &["swap", MODULE, "--no-wait"]);
+                    exposure.add(Impact::Orderly, self.client.now(), false);
+                }
+                Step::Delay(duration) => std::thread::sleep(duration),
+                Step::Await(Event::Ack(role), timeout) => {
+                    self.await_acks(self.rig.node(role), self.client.now(), 1, timeout);
+                }
+                Step::Await(Event::Transition(transition), timeout) => {
+                    wait_for(timeout, || {
+                        std::thread::sleep(Duration::from_millis(10));
+                        (self.rig.status().transition() == Some(transition)).then_some(())
+                    });
+                }
+            }
+        }
+        exposure
+    }
+
+    /// Injects `fault` and returns true if it applied.
+    fn inject(&mut self, fault: Fault, exposure: &mut Exposure) -> bool {
+        let status = self.rig.status();
+        self.log(format_args!("inject {fault:?} ({status})"));
+        let mut excluded = self.options.excluded_kinds.iter();
+        let impact = if excluded.any(|kind| kind == fault.kind()) {
+            None
+        } else {
+            fault.inject(&mut self.rig)
+        };
+        let Some(impact) = impact else {
+            self.log(format_args!("skipped"));
+            self.statistics.skipped += 1;
+            return false;
+        };
+        let was_in_sync = status.synchronised_primary().is_some();
+        exposure.add(impact, self.client.now(), was_in_sync);
+        *self.statistics.faults.entry(fault.kind()).or_default() += 1;
+        if let Some(transition) = status.transition() {
+            *self.statistics.during.entry(transition).or_default() += 1;
+        }
+        true
+    }
+
+    fn await_acks(&self, node: usize, since: Duration, count: usize, timeout: Duration) {
+        let name = self.rig.site.nodes[node].name.chars().next();
+        let name = name.expect("a node has a name");
+        wait_for(timeout, || {
+            (self.client.count_acks(name, since) >= count).then_some(())
+        });
+    }
+
+    /// Returns the primary if the pair is in sync. Otherwise assists as an operator would.
+    fn try_recover(&mut self) -> Option<usize> {
+        let status = self.rig.status();
+        let primary = status.synchronised_primary();
+        let primary = primary.filter(|_| !self.rig.has_failed_disks());
+        if primary.is_none() {
+            self.rig.assist_recovery(&status);
+        }
+        primary
+    }
+
+    fn recover(&mut self) -> Result<(), Violation> {
+        poll(self.options.recovery_timeout, || self.try_recover())
+            .map(drop)
+            .ok_or_else(|| self.not_recovered("the pair is not in sync"))
+    }
+
+    /// Commits a last record of the `finished` round through the virtual address, prepares round
+    /// `next`, and flushes both nodes. A node may still be reacting to the last fault, so the
+    /// whole sequence is repeated until it succeeds.
+    fn settle(&mut self, finished: Option<u64>, next: u64) -> Result<(), Violation> {
+        let service = SocketAddr::from((self.rig.site.virtual_address(), PORT));
+        let timeout = self.options.recovery_timeout;
+        let mut attempt = || {
+            let primary = self.try_recover().ok_or("the pair is not in sync")?;
+            // Counted failures would delay the application's restarts in later rounds.
+            self.rig.operate(primary, &["reset", MODULE]);
+            finished
+                .map_or(Ok(()), |round| self.client.commit(service, round))
+                .and_then(|()| {
+                    let keep_from = next.saturating_sub(RETAINED_ROUNDS);
+                    self.client.prepare(service, next, keep_from)
+                })
+                .map_err(|err| format!("the service fails at the virtual address: {err}"))?;
+            if !self.rig.flush_both_nodes(primary) {
+                return Err("`sync` does not flush both nodes".to_owned());
+            }
+            Ok(primary)
+        };
+        let mut reason = String::new();
+        let primary = poll(timeout, || attempt().map_err(|err| reason = err).ok());
+        self.rig.primary = primary.ok_or_else(|| self.not_recovered(&reason))?;
+        Ok(())
+    }
+
+    fn not_recovered(&self, reason: &str) -> Violation {
+        let status = self.rig.status();
+        let [a, b] = status.0.each_ref().map(|module| &module["reason"]);
+        Violation::NotRecovered(format!("{reason}: {status}; a: {a}; b: {b}"))
+    }
+
+    fn check(&mut self, exposure: &Exposure) -> Vec<Violation> {
+        let mode = self.options.promised_ack;
+        let acks = self.client.take_acks();
+        let copies = [0, 1].map(|node| self.rig.conflict_copies(node)).concat();
+        let trees: Vec<_> = copies.iter().map(|copy| copy.join("tree")).collect();
+        let survivors = Survivors {
+            live: Contents::read(&self.rig.replicas(self.rig.primary)),
+            preserved: Contents::read(&trees),
+        };
+        self.settled
+            .retain(|ack| ack.record.round + RETAINED_ROUNDS > self.round);
+
+        let mut violations = check_single_primary(mode, &acks);
+        violations.extend(self.compare_trees());
+        violations.extend(check_settled(&self.settled, &survivors.live));
+        violations.extend(check_durability(mode, &acks, exposure, &survivors));
+
+        let (present, missing): (Vec<Ack>, Vec<Ack>) = acks
+            .iter()
+            .partition(|ack| survivors.live.ids.contains(&ack.record.id));
+        self.log(format_args!(
+            "recovered; {} records, {} missing, {} conflict copies; {exposure:?}",
+            acks.len(),
+            missing.len(),
+            copies.len()
+        ));
+        self.settled.extend(present);
+        self.statistics.acknowledged += acks.len();
+        self.statistics.missing += missing.len();
+        self.statistics.conflict_copies += copies.len();
+        self.rig.remove_conflict_copies();
+        violations
+    }
+
+    fn compare_trees(&self) -> Option<Violation> {
+        let mut found = Vec::new();
+        let are_equal = poll(COMPARISON_TIMEOUT, || {
+            let pairs = self.rig.replicas(0).into_iter().zip(self.rig.replicas(1));
+            found = pairs
+                .flat_map(|(a, b)| differences(&a, &b, &Ignore::default()))
+                .collect();
+            if !found.is_empty() {
+                // Modification times reach the disks only with a flush.
+                self.rig.flush_both_nodes(self.rig.primary);
+            }
+            found.is_empty().then_some(())
+        });
+        are_equal.is_none().then_some(Violation::TreesDiffer(found))
+    }
+
+    /// Prints a line with the time in UTC, as in the product's logs, and on the client's clock.
+    fn log(&self, message: fmt::Arguments<'_>) {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH);
+        let now = now.unwrap_or_default();
+        let seconds = now.as_secs();
+        eprintln!(
+            "{:02}:{:02}:{:02}.{:03} {:7.2?} {} seed {} round {}: {message}",
+            seconds / 3600 % 24,
+            seconds / 60 % 60,
+            seconds % 60,
+            now.subsec_millis(),
+            self.client.now(),
+            self.options.ack.as_str(),
+            self.options.seed,
+            self.round
+        );
+    }
+}

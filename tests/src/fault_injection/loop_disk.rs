@@ -1,0 +1,156 @@
+//! An ext4 file system on a loop device that outlives the host that mounts it.
+//!
+//! [`crate::disk::Disk`] ends with its host, so it cannot be used across a real power-off. This
+//! disk belongs to the test process: its image is a memfd, and the kernel detaches the loop device
+//! when the process exits, however that happens.
+
+use crate::engine::wait_for;
+use crate::hosts::Host;
+use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, major, memfd_create, minor};
+use std::fs::{self, File};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+/// The file that occupies the free space of a full disk.
+const FILLER: &str = "filler";
+
+pub struct LoopDisk {
+    device: PathBuf,
+    /// Keeps the loop device attached, so that `device` cannot come to name another one.
+    handle: File,
+    mount_point: PathBuf,
+}
+
+impl LoopDisk {
+    /// Creates an empty file system that [`LoopDisk::mount`] will mount at `mount_point`.
+    pub fn create(mount_point: PathBuf, megabytes: u64) -> LoopDisk {
+        let image = File::from(memfd_create("disk", MemfdFlags::CLOEXEC).expect("create an image"));
+        image.set_len(megabytes << 20).expect("size the image");
+        let path = format!("/proc/{}/fd/{}", std::process::id(), image.as_raw_fd());
+        let device = run(Command::new("losetup").args(["--find", "--show", &path]));
+        let device = PathBuf::from(device.trim());
+        let handle = File::open(&device).expect("open the loop device");
+        // Detaching an open device only marks it for removal at the last close.
+        run(Command::new("losetup").arg("--detach").arg(&device));
+        run(Command::new("mkfs.ext4")
+            .args(["-q", "-F", "-b", "4096", "-m", "0", "-e", "remount-ro"])
+            .arg(&device));
+        fs::create_dir_all(&mount_point).expect("create the mount point");
+        LoopDisk {
+            device,
+            handle,
+            mount_point,
+        }
+    }
+
+    /// Returns the mount point, as a path on the host.
+    pub fn mount_point(&self) -> &Path {
+        &self.mount_point
+    }
+
+    /// Mounts the file system, which replays its journal, and undoes [`LoopDisk::fill`].
+    pub fn mount(&self, host: &Host) {
+        // Otherwise the kernel would reuse the previous superblock with its page cache.
+        assert!(
+            self.wait_until_unused(Duration::from_secs(60)),
+            "{} is still in use",
+            self.device.display()
+        );
+        host.run([Path::new("mount"), &self.device, &self.mount_point]);
+        self.free_space(host);
+    }
+
+    /// Detaches every mount of the file system, including bind mounts.
+    pub fn unmount(&self, host: &Host) {
+        let number = format!("{}:{}", major(self.number()), minor(self.number()));
+        let table = format!("/proc/{}/mountinfo", host.first_process());
+        loop {
+            let mounts = fs::read_to_string(&table).expect("read the mount table");
+            let target = mounts.lines().rev().find_map(|line| {
+                let mut fields = line.split(' ');
+                (fields.nth(2)? == number).then(|| fields.nth(1))?
+            });
+            match target {
+                Some(target) => host.run(["umount", "--lazy", "--no-canonicalize", target]),
+                None => return,
+            };
+        }
+    }
+
+    /// Returns true once the kernel has released the file system, or false after `timeout`.
+    pub fn wait_until_unused(&self, timeout: Duration) -> bool {
+        let mut exclusive = File::options();
+        exclusive.read(true).custom_flags(libc::O_EXCL);
+        wait_for(timeout, || exclusive.open(&self.device).ok()).is_some()
+    }
+
+    /// Shuts the file system down without flushing the journal. All further I/O fails with EIO,
+    /// and unflushed changes are lost.
+    pub fn shut_down(&self, host: &Host) {
+        run(Command::new("xfs_io")
+            .args(["-x", "-r", "-c", "shutdown", "/proc/self/fd/0"])
+            .stdin(self.open_root(host)));
+    }
+
+    /// Reports an error to ext4, which aborts the journal and refuses further writes.
+    pub fn make_read_only(&self) {
+        let name = self.device.file_name().expect("a device has a name");
+        let trigger = Path::new("/sys/fs/ext4")
+            .join(name)
+            .join("trigger_fs_error");
+        fs::write(trigger, "fault injection").expect("trigger a file system error");
+    }
+
+    /// Allocates all free blocks.
+    pub fn fill(&self, host: &Host) {
+        drop(self.open_root(host));
+        // Creating the file fails only if the disk is full already.
+        let Ok(filler) = File::create(host.view(&self.mount_point).join(FILLER)) else {
+            return;
+        };
+        let (mut offset, mut length) = (0, 16 << 20);
+        while length >= 4096 {
+            match fallocate(&filler, FallocateFlags::empty(), offset, length) {
+                Ok(()) => offset += length,
+                Err(_) => length /= 2,
+            }
+        }
+    }
+
+    /// Undoes [`LoopDisk::fill`]. On a failed file system, the next mount does so instead.
+    pub fn free_space(&self, host: &Host) {
+        let _ = fs::remove_file(host.view(&self.mount_point).join(FILLER));
+    }
+
+    fn number(&self) -> u64 {
+        self.handle.metadata().expect("stat the device").rdev()
+    }
+
+    /// Opens the root directory and verifies that it is on this loop device. A fault that reached
+    /// the directory under the mount point would hit the machine's own file system.
+    fn open_root(&self, host: &Host) -> File {
+        let root = File::open(host.view(&self.mount_point)).expect("open the mount point");
+        assert_eq!(
+            root.metadata().expect("stat the mount point").dev(),
+            self.number(),
+            "{} is not mounted",
+            self.device.display()
+        );
+        root
+    }
+}
+
+fn run(command: &mut Command) -> String {
+    let output = command
+        .output()
+        .unwrap_or_else(|err| panic!("cannot start {command:?}: {err}"));
+    assert!(
+        output.status.success(),
+        "{command:?} failed: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}

@@ -1,0 +1,25 @@
+//! Seeded fault injection against real daemons; see `docs/fault-injection.md`.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | [`fault`] | the faults, and how each is injected and healed |
+//! | [`schedule`] | generates the steps of a round from the seed; no I/O |
+//! | [`rig`] | the hosts, disks and network, and the operator's commands |
+//! | `loop_disk` | a file system that can fail and lose its page cache |
+//! | [`record`] | the format of records on disk and on the wire |
+//! | [`server`] | the module's application, which stores records |
+//! | [`client`] | writes records to both nodes and logs the acknowledgements |
+//! | [`check`] | compares acknowledgements with what survived; no I/O |
+//! | [`driver`] | runs rounds and reports the result |
+//!
+//! None of these modules uses code of the product.
+
+pub mod check;
+pub mod client;
+pub mod driver;
+pub mod fault;
+mod loop_disk;
+pub mod record;
+pub mod rig;
+pub mod schedule;
+pub mod server;

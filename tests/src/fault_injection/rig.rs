@@ -1,0 +1,548 @@
+//! Two nodes with their disks and a witness, and the operations that faults are made of.
+//!
+//! Nodes are identified by their index in [`Site::nodes`]. Methods that return an `Option` return
+//! `None` if they do not apply in the current state. As an operator, the rig uses only documented
+//! commands, and never `--accept` after the first start.
+
+use super::check::{AckMode, Impact};
+use super::fault::{DataDisk, Process, Role, StopScope};
+use super::loop_disk::LoopDisk;
+use super::record::list;
+use super::schedule::Transition;
+use crate::cluster::{MODULE, Setup, Site};
+use crate::engine::wait_for;
+use crate::hosts::kill;
+use crate::lab::Lab;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+const DATA_DISK_MEGABYTES: u64 = 128;
+const STATE_DISK_MEGABYTES: u64 = 32;
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Limit for a command that an active fault may block. The schedule continues afterwards.
+const COMMAND_TIMEOUT: &str = "5s";
+const WITNESS_PORT: u16 = 7409;
+
+/// Packets that the hub can drop.
+#[derive(Clone, Copy, Debug)]
+pub enum Traffic {
+    /// Everything from one node to the other.
+    ToPeer { from: usize },
+    /// One transport protocol between the nodes, in both directions.
+    PeerProtocol(&'static str),
+    /// Everything between a node and the witness.
+    Witness { node: usize },
+}
+
+/// What both daemons report about the module; `Null` for a daemon that does not respond.
+#[derive(Clone, Debug)]
+pub struct Status(pub [Value; 2]);
+
+impl Status {
+    /// Returns the primary if both nodes report that they are in sync.
+    pub fn synchronised_primary(&self) -> Option<usize> {
+        (0..2)
+            .find(|&node| self.0[node]["phase"] == "Prim" && self.0[1 - node]["phase"] == "Second")
+    }
+
+    /// Returns the transition that is in progress, if any.
+    pub fn transition(&self) -> Option<Transition> {
+        let of_node = |module: &Value| match module["phase"].as_str()? {
+            "HandStop" | "HandSeal" | "HandOffer" => Some(Transition::Handover),
+            "Asking" | "Promoting" | "Starting" => Some(Transition::Takeover),
+            "Joining" if module["session"] == true => Some(Transition::Resync),
+            _ => None,
+        };
+        self.0.iter().filter_map(of_node).max()
+    }
+}
+
+impl std::fmt::Display for Status {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let [a, b] = self.0.each_ref().map(|module| {
+            let field = |key: &str| module[key].as_str().unwrap_or("-");
+            ["phase", "data", "reason_code"].map(field).join("/")
+        });
+        write!(f, "a {a}, b {b}")
+    }
+}
+
+/// What a pause has stopped on a node. There is one at a time, because resuming affects the host.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Paused {
+    Process(Process),
+    Host,
+}
+
+/// The disks of one node, and the state that faults have left it in.
+struct Machine {
+    data_disks: Vec<LoopDisk>,
+    state_disk: LoopDisk,
+    is_up: bool,
+    has_daemon: bool,
+    paused: Option<Paused>,
+    /// Indexes of the data disks that must be remounted.
+    failed_disks: Vec<usize>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WitnessState {
+    Running,
+    Paused,
+    Down,
+}
+
+pub struct Rig {
+    pub site: Site,
+    /// The node that [`Role::Primary`] refers to.
+    pub primary: usize,
+    machines: [Machine; 2],
+    witness: WitnessState,
+}
+
+impl Rig {
+    /// Creates the cluster and promotes node 0. It does not wait for the first copy.
+    pub fn start(lab: &Arc<Lab>, ack: AckMode, directories: usize, has_witness: bool) -> Rig {
+        let setup = Setup {
+            witness: has_witness,
+            ack: ack.as_str(),
+            application: "records",
+            directories,
+            // Without a limit, a resync would end before a fault could be injected into it.
+            resync_max_rate: Some("512KiB/s"),
+            ..Setup::default()
+        };
+        let site = Site::prepare(lab, setup);
+        let machines = site.nodes.each_ref().map(|node| {
+            let create = |name: &str, size| LoopDisk::create(node.host.dir.join(name), size);
+            Machine {
+                data_disks: (0..directories)
+                    .map(|index| create(&format!("disk{index}"), DATA_DISK_MEGABYTES))
+                    .collect(),
+                state_disk: create("state", STATE_DISK_MEGABYTES),
+                is_up: false,
+                has_daemon: false,
+                paused: None,
+                failed_disks: Vec::new(),
+            }
+        });
+        let mut rig = Rig {
+            site,
+            primary: 0,
+            machines,
+            witness: if has_witness {
+                WitnessState::Running
+            } else {
+                WitnessState::Down
+            },
+        };
+        (0..2).for_each(|node| rig.start_system(node));
+        rig.site.nodes[0].operate(["promote", MODULE, "--accept", "first"]);
+        // This is the default except with `ack = "async"`, where no takeover would happen.
+        rig.site.nodes[0].operate(["failover", "on", MODULE]);
+        rig
+    }
+
+    /// Returns the index of the node that had `role` when the round began.
+    pub fn node(&self, role: Role) -> usize {
+        match role {
+            Role::Primary => self.primary,
+            Role::Secondary => 1 - self.primary,
+        }
+    }
+
+    pub fn is_up(&self, node: usize) -> bool {
+        self.machines[node].is_up
+    }
+
+    /// Queries both daemons.
+    pub fn status(&self) -> Status {
+        Status([0, 1].map(|node| {
+            if !self.is_daemon_responsive(node) {
+                return Value::Null;
+            }
+            self.site.nodes[node]
+                .ask_within("status", &json!({ "module": MODULE }), STATUS_TIMEOUT)
+                .map_or(Value::Null, |mut status| status["modules"][0].take())
+        }))
+    }
+
+    fn is_daemon_responsive(&self, node: usize) -> bool {
+        let machine = &self.machines[node];
+        machine.has_daemon
+            && !matches!(
+                machine.paused,
+                Some(Paused::Host | Paused::Process(Process::Daemon(_)))
+            )
+    }
+
+    /// Returns the node's replicated directories as they are on disk, bypassing the product.
+    pub fn replicas(&self, node: usize) -> Vec<PathBuf> {
+        let host = &self.site.nodes[node].host;
+        let disks = self.machines[node].data_disks.iter();
+        disks
+            .map(|disk| host.view(&disk.mount_point().join("data")))
+            .collect()
+    }
+
+    /// Returns the directories of the node's complete conflict copies (see `docs/formats.md`).
+    pub fn conflict_copies(&self, node: usize) -> Vec<PathBuf> {
+        self.replicas(node)
+            .iter()
+            .flat_map(|replica| list(&replica.join(".understudy/kept"), ""))
+            .filter(|copy| copy.join("manifest.json").exists())
+            .collect()
+    }
+
+    /// Appends the engines' logs, which do not survive a boot, to files in the lab's directory.
+    fn save_logs(&self, node: usize) {
+        let node = &self.site.nodes[node];
+        let saved = format!("{}-earlier-boots.log", node.name);
+        for log in list(&node.host.dir.join("run"), MODULE) {
+            if log.extension().is_some_and(|extension| extension == "log") {
+                let mut options = File::options();
+                options.create(true).append(true);
+                let copied = options
+                    .open(node.host.dir.with_file_name(&saved))
+                    .and_then(|mut to| io::copy(&mut File::open(&log)?, &mut to));
+                copied.expect("save a log");
+            }
+        }
+    }
+}
+
+/// Processes.
+impl Rig {
+    /// Returns the node and the PID of a process that runs on a node.
+    pub fn find(&self, process: Process) -> Option<(usize, i32)> {
+        let (nodes, argument) = match process {
+            Process::Daemon(role) => (vec![self.node(role)], " daemon "),
+            Process::Engine(role) => (vec![self.node(role)], " engine "),
+            Process::Application => (vec![self.primary, 1 - self.primary], " records "),
+            Process::Witness => return None,
+        };
+        let mut running = nodes.into_iter().filter(|&node| self.is_up(node));
+        running.find_map(|node| {
+            let processes = self.site.nodes[node].host.processes();
+            let (pid, _) = processes.iter().find(|(_, line)| line.contains(argument))?;
+            Some((node, *pid))
+        })
+    }
+
+    pub fn kill_daemon(&mut self, node: usize) -> Option<()> {
+        // The parent of a paused daemon is stopped too, and would not collect it.
+        self.is_daemon_responsive(node).then(|| {
+            self.site.nodes[node].kill_daemon();
+            self.machines[node].has_daemon = false;
+        })
+    }
+
+    /// Starts the daemon unless it is running or the node is off.
+    pub fn start_daemon(&mut self, node: usize) {
+        if self.is_up(node) && !self.machines[node].has_daemon {
+            self.site.nodes[node].start_daemon();
+            self.machines[node].has_daemon = true;
+        }
+    }
+
+    pub fn kill_witness(&mut self) -> Option<()> {
+        (self.witness == WitnessState::Running).then(|| {
+            self.site.kill_witness();
+            self.witness = WitnessState::Down;
+        })
+    }
+
+    pub fn start_witness(&mut self) {
+        self.site.start_witness();
+        self.witness = WitnessState::Running;
+    }
+
+    pub fn pause(&mut self, process: Process) -> Option<()> {
+        if process == Process::Witness {
+            return (self.witness == WitnessState::Running).then(|| {
+                self.site.hub.inner.pause();
+                self.witness = WitnessState::Paused;
+            });
+        }
+        let (node, pid) = self.find(process)?;
+        self.machines[node].paused.is_none().then(|| {
+            kill(pid, Signal::STOP);
+            self.machines[node].paused = Some(Paused::Process(process));
+        })
+    }
+
+    pub fn resume(&mut self, process: Process) {
+        if process == Process::Witness {
+            self.site.hub.inner.resume();
+            self.witness = WitnessState::Running;
+        }
+        for node in 0..2 {
+            if self.machines[node].paused == Some(Paused::Process(process)) {
+                self.resume_host(node);
+            }
+        }
+    }
+
+    pub fn pause_host(&mut self, node: usize) -> Option<()> {
+        self.machines[node].paused.is_none().then(|| {
+            self.site.nodes[node].freeze();
+            self.machines[node].paused = Some(Paused::Host);
+        })
+    }
+
+    pub fn resume_host(&mut self, node: usize) {
+        if self.machines[node].paused.take().is_some() {
+            self.site.nodes[node].thaw();
+        }
+    }
+}
+
+/// Power.
+impl Rig {
+    /// Cuts the power of `nodes`. They are stopped and unplugged before their disks fail, so that
+    /// no process can react to the errors.
+    pub fn cut_power(&mut self, nodes: &[usize]) {
+        for &node in nodes {
+            self.site.nodes[node].freeze();
+        }
+        for &node in nodes {
+            self.site.plug(node, false);
+        }
+        for &node in nodes {
+            let (machine, host) = (&self.machines[node], &self.site.nodes[node].host);
+            for (index, disk) in machine.data_disks.iter().enumerate() {
+                if !machine.failed_disks.contains(&index) {
+                    disk.shut_down(host);
+                }
+            }
+            machine.state_disk.shut_down(host);
+            self.power_off(node);
+        }
+    }
+
+    /// Shuts the node down as its service manager would. If `understudy shutdown` does not
+    /// succeed in time, the processes are killed. The disks are still flushed, but the product
+    /// cannot distinguish that from a power cut, so it is reported as a cache loss.
+    pub fn shut_down(&mut self, node: usize) -> Option<Impact> {
+        if !self.machines[node].has_daemon || self.machines[node].paused.is_some() {
+            return None;
+        }
+        let is_clean = self.operate(node, &["shutdown", "--timeout", COMMAND_TIMEOUT]);
+        self.power_off(node);
+        Some(if is_clean {
+            Impact::Orderly
+        } else {
+            Impact::CacheLoss
+        })
+    }
+
+    /// Kills all processes. The kernel then unmounts the disks, flushing those that still work.
+    fn power_off(&mut self, node: usize) {
+        self.save_logs(node);
+        self.site.power_off(node);
+        let machine = &mut self.machines[node];
+        (machine.is_up, machine.has_daemon, machine.paused) = (false, false, None);
+        machine.failed_disks.clear();
+    }
+
+    /// Boots the node unless it is running.
+    pub fn boot(&mut self, node: usize) {
+        if !self.is_up(node) {
+            self.site.boot(node);
+            self.start_system(node);
+        }
+    }
+
+    /// Gives a new host its boot ID, mounts its disks and starts its daemon.
+    fn start_system(&mut self, node: usize) {
+        let host = &self.site.nodes[node].host;
+        let boot_id = host.dir.join("boot_id");
+        let random = fs::read("/proc/sys/kernel/random/uuid").expect("generate a boot ID");
+        fs::write(&boot_id, random).expect("write the boot ID");
+        let target = Path::new("/proc/sys/kernel/random/boot_id");
+        host.run([Path::new("mount"), Path::new("--bind"), &boot_id, target]);
+        self.machines[node].state_disk.mount(host);
+        for directory in 0..self.machines[node].data_disks.len() {
+            self.mount_data_disk(node, directory);
+        }
+        self.machines[node].is_up = true;
+        self.start_daemon(node);
+    }
+}
+
+/// Disks.
+impl Rig {
+    fn mount_data_disk(&self, node: usize, directory: usize) {
+        let disk = &self.machines[node].data_disks[directory];
+        let node = &self.site.nodes[node];
+        disk.mount(&node.host);
+        let source = disk.mount_point().join("data");
+        if fs::create_dir(node.host.view(&source)).is_ok() {
+            node.host.run([Path::new("sync"), Path::new("-f"), &source]);
+        }
+        let target = &node.data[directory];
+        node.host
+            .run([Path::new("mount"), Path::new("--bind"), &source, target]);
+    }
+
+    /// Returns the node and the disk, if the disk is mounted and has not failed.
+    fn working_disk(&self, disk: DataDisk) -> Option<(usize, &LoopDisk)> {
+        let node = self.node(disk.node);
+        let machine = &self.machines[node];
+        (machine.is_up && !machine.failed_disks.contains(&disk.directory))
+            .then(|| (node, &machine.data_disks[disk.directory]))
+    }
+
+    pub fn fill_disk(&self, disk: DataDisk) -> Option<()> {
+        let (node, device) = self.working_disk(disk)?;
+        device.fill(&self.site.nodes[node].host);
+        Some(())
+    }
+
+    pub fn free_disk(&self, disk: DataDisk) {
+        if let Some((node, device)) = self.working_disk(disk) {
+            device.free_space(&self.site.nodes[node].host);
+        }
+    }
+
+    pub fn shut_down_disk(&mut self, disk: DataDisk) -> Option<()> {
+        let (node, device) = self.working_disk(disk)?;
+        device.shut_down(&self.site.nodes[node].host);
+        self.machines[node].failed_disks.push(disk.directory);
+        Some(())
+    }
+
+    pub fn make_read_only(&mut self, disk: DataDisk) -> Option<()> {
+        let (node, device) = self.working_disk(disk)?;
+        device.make_read_only();
+        self.machines[node].failed_disks.push(disk.directory);
+        Some(())
+    }
+
+    /// Stops the module, remounts the node's failed disks and starts the module again. If another
+    /// fault prevents the stop, the disks remain failed until [`Rig::assist_recovery`] retries.
+    pub fn remount_failed_disks(&mut self, node: usize, scope: StopScope) {
+        if self.machines[node].failed_disks.is_empty() || !self.is_daemon_responsive(node) {
+            return;
+        }
+        let name = self.site.nodes[node].name;
+        let command = |verb, wait: &[&'static str]| match scope {
+            StopScope::Node => [&[verb, MODULE, "--node", name], wait].concat(),
+            StopScope::Cluster => [&[verb, MODULE], wait].concat(),
+        };
+        self.operate(node, &command("stop", &["--no-wait"]));
+        let is_stopped = || {
+            (self.status().0[node]["state"] == "STOP" && self.site.nodes[node].engine().is_none())
+                .then_some(())
+        };
+        if poll(Duration::from_secs(5), is_stopped).is_none() {
+            return;
+        }
+        for directory in std::mem::take(&mut self.machines[node].failed_disks) {
+            self.machines[node].data_disks[directory].unmount(&self.site.nodes[node].host);
+            self.mount_data_disk(node, directory);
+        }
+        self.operate(node, &command("start", &["--no-wait"]));
+    }
+}
+
+/// The network. The rules are on the hub, so they outlast the reboot of a node.
+impl Rig {
+    /// Drops `traffic` until [`Rig::unblock`] is called with the same `name`.
+    pub fn block(&self, name: &str, traffic: &[Traffic]) {
+        let address = |node: usize| self.site.own_socket(node).ip();
+        let [mut forward, mut input, mut output] = [const { String::new() }; 3];
+        for &traffic in traffic {
+            match traffic {
+                Traffic::ToPeer { from } => {
+                    forward += &format!("ip saddr {} drop; ", address(from));
+                }
+                Traffic::PeerProtocol(protocol) => {
+                    forward += &format!("ip protocol {protocol} drop; ");
+                }
+                Traffic::Witness { node } => {
+                    let node = address(node);
+                    input += &format!("ip saddr {node} th dport {WITNESS_PORT} drop; ");
+                    output += &format!("ip daddr {node} th sport {WITNESS_PORT} drop; ");
+                }
+            }
+        }
+        let chains =
+            [("forward", forward), ("input", input), ("output", output)].map(|(hook, rules)| {
+                format!("chain on_{hook} {{ type filter hook {hook} priority 0; {rules} }};")
+            });
+        let table = format!("table bridge {name} {{ {} }}", chains.join(" "));
+        self.site.hub.run(["nft", &table]);
+    }
+
+    pub fn unblock(&self, name: &str) {
+        self.site.hub.run(["nft", "delete table bridge", name]);
+    }
+}
+
+/// The operator.
+impl Rig {
+    /// Runs a command on a node and returns true if it succeeded. Failures are printed.
+    pub fn operate(&self, node: usize, arguments: &[&str]) -> bool {
+        let node = &self.site.nodes[node];
+        let (code, output) = node.try_operate(arguments);
+        if code != Some(0) {
+            let command = arguments.join(" ");
+            eprintln!("    {}: `{command}`: {}", node.name, output.trim());
+        }
+        code == Some(0)
+    }
+
+    /// Does what the manual asks of an operator when a disk has failed or the module has stopped
+    /// after repeated failures. None of these commands accepts a loss of data.
+    pub fn assist_recovery(&mut self, status: &Status) {
+        for node in 0..2 {
+            let module = &status.0[node];
+            let name = self.site.nodes[node].name;
+            if !self.machines[node].failed_disks.is_empty() {
+                self.remount_failed_disks(node, StopScope::Node);
+            } else if module["state"] == "STOP" {
+                self.operate(node, &["reset", MODULE]);
+                self.operate(node, &["start", MODULE, "--node", name, "--no-wait"]);
+            } else if module["reason_code"] == "exhausted" {
+                self.operate(node, &["reset", MODULE]);
+            }
+        }
+    }
+
+    pub fn has_failed_disks(&self) -> bool {
+        let mut machines = self.machines.iter();
+        machines.any(|machine| !machine.failed_disks.is_empty())
+    }
+
+    /// Runs `understudy sync` and returns true if both nodes have flushed everything.
+    pub fn flush_both_nodes(&self, primary: usize) -> bool {
+        let (_, output) = self.site.nodes[primary].try_operate(["sync", MODULE, "--json"]);
+        serde_json::from_str::<Value>(&output).is_ok_and(|result| result["nodes"] == 2)
+    }
+
+    /// Removes all conflict copies, which would otherwise fill the disks.
+    pub fn remove_conflict_copies(&self) {
+        for node in 0..2 {
+            for copy in self.conflict_copies(node) {
+                let id = copy.file_name().unwrap_or_default().to_string_lossy();
+                self.operate(node, &["kept", MODULE, "remove", &id]);
+            }
+        }
+    }
+}
+
+/// Like [`wait_for`], but at a rate that suits conditions which are expensive to evaluate.
+pub(super) fn poll<T>(timeout: Duration, mut condition: impl FnMut() -> Option<T>) -> Option<T> {
+    wait_for(timeout, || {
+        condition().or_else(|| {
+            std::thread::sleep(Duration::from_millis(100));
+            None
+        })
+    })
+}

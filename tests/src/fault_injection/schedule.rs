@@ -1,0 +1,204 @@
+//! Generates the steps of a round. A round depends only on the seed, its number and the number of
+//! directories, so it can be replayed without the rounds before it. This module performs no I/O.
+
+use super::fault::{DataDisk, Fault, Partition, Process, Role, StopScope};
+use crate::rng::Rng;
+use std::time::Duration;
+
+/// The longest wait for a transition. Other faults may prevent it, so the round then continues.
+const TRANSITION_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// A change of roles or data that is in progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Transition {
+    /// The primary is handing over.
+    Handover,
+    /// A node is being promoted.
+    Takeover,
+    Resync,
+}
+
+/// Something that a round can wait for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Event {
+    Transition(Transition),
+    /// The node acknowledges a record that was sent after the wait began.
+    Ack(Role),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    Inject(Fault),
+    Heal(Fault),
+    /// The operator starts a swap and does not wait for it.
+    Swap,
+    /// Lets the active faults last. The result of a round must not depend on the duration.
+    Delay(Duration),
+    /// Waits for the event, but at most for the given time.
+    Await(Event, Duration),
+}
+
+/// Returns the steps of round `number`. Every fault in it is also healed.
+pub fn generate_round(seed: u64, number: u64, directories: usize) -> Vec<Step> {
+    let mut generator = Generator {
+        rng: Rng::new(Rng::new(seed).number() ^ Rng::new(!number).number()),
+        directories,
+        steps: Vec::new(),
+        active: Vec::new(),
+    };
+    generator.open();
+    generator.inject_any();
+    for _ in 0..generator.rng.below(4) + 1 {
+        generator.delay();
+        if generator.rng.one_in(3) {
+            generator.heal_any();
+            generator.delay();
+        }
+        generator.inject_any();
+    }
+    generator.delay();
+    while !generator.active.is_empty() {
+        generator.heal_any();
+        if !generator.active.is_empty() && generator.rng.one_in(2) {
+            generator.delay();
+        }
+    }
+    generator.steps
+}
+
+struct Generator {
+    rng: Rng,
+    directories: usize,
+    steps: Vec<Step>,
+    active: Vec<Fault>,
+}
+
+impl Generator {
+    /// Starts a transition in three of five rounds, so that the next fault falls into it.
+    fn open(&mut self) {
+        use Role::{Primary, Secondary};
+        let transition = match self.rng.below(5) {
+            0 => {
+                self.steps.push(Step::Swap);
+                return self.jitter(150);
+            }
+            1 => {
+                let fault = self.rng.pick(&[
+                    Fault::PowerCut(Primary),
+                    Fault::PauseHost(Primary),
+                    Fault::Kill(Process::Engine(Primary)),
+                    Fault::Partition(Partition::Isolate(Primary)),
+                ]);
+                self.inject(fault);
+                Transition::Takeover
+            }
+            2 => {
+                let fault = self.rng.pick(&[
+                    Fault::PowerCut(Secondary),
+                    Fault::PowerCut(Primary),
+                    Fault::Reboot(Secondary),
+                    Fault::Partition(Partition::Replication),
+                ]);
+                self.inject(fault);
+                // Long enough for the survivor to continue alone and to collect changes.
+                self.steps.push(Step::Delay(Duration::from_millis(2500)));
+                self.heal_any();
+                Transition::Resync
+            }
+            _ => return,
+        };
+        let event = Event::Transition(transition);
+        self.steps.push(Step::Await(event, TRANSITION_TIMEOUT));
+        self.jitter(40);
+    }
+
+    fn jitter(&mut self, max_millis: u64) {
+        let delay = Duration::from_millis(self.rng.below(max_millis));
+        self.steps.push(Step::Delay(delay));
+    }
+
+    /// Adds a delay that is shorter than, close to, or longer than the detection times of the
+    /// `lan` profile (1 s to degrade and 1.5 s to promote).
+    fn delay(&mut self) {
+        let (min, max) = self
+            .rng
+            .pick(&[(0, 100), (100, 900), (900, 1700), (1700, 2500)]);
+        let millis = min + self.rng.below(max - min);
+        self.steps.push(Step::Delay(Duration::from_millis(millis)));
+    }
+
+    fn inject(&mut self, fault: Fault) {
+        self.steps.push(Step::Inject(fault));
+        self.active.push(fault);
+    }
+
+    fn inject_any(&mut self) {
+        // This ends because more kinds of partition exist than a round has faults.
+        loop {
+            let fault = self.pick_fault();
+            if !self.active.iter().any(|&active| precludes(active, fault)) {
+                return self.inject(fault);
+            }
+        }
+    }
+
+    fn heal_any(&mut self) {
+        let index = self.rng.below(self.active.len() as u64) as usize;
+        self.steps.push(Step::Heal(self.active.remove(index)));
+    }
+
+    fn pick_fault(&mut self) -> Fault {
+        let rng = &mut self.rng;
+        let role = rng.pick(&[Role::Primary, Role::Secondary]);
+        let process = rng.pick(&[
+            Process::Daemon(role),
+            Process::Engine(role),
+            Process::Engine(role),
+            Process::Application,
+            Process::Witness,
+        ]);
+        let partition = rng.pick(&[
+            Partition::Replication,
+            Partition::Heartbeats,
+            Partition::Peers,
+            Partition::OneWay(role),
+            Partition::Witness(role),
+            Partition::Isolate(role),
+            Partition::Total,
+        ]);
+        let disk = DataDisk {
+            node: role,
+            directory: rng.below(self.directories as u64) as usize,
+        };
+        let scope = rng.pick(&[StopScope::Node, StopScope::Cluster]);
+        let weighted = [
+            (6, Fault::Kill(process)),
+            (4, Fault::Pause(process)),
+            (2, Fault::PauseHost(role)),
+            (4, Fault::PowerCut(role)),
+            (1, Fault::Blackout { boots_first: role }),
+            (2, Fault::Reboot(role)),
+            (6, Fault::Partition(partition)),
+            (2, Fault::DiskFull(disk)),
+            (2, Fault::DiskShutdown(disk, scope)),
+            (1, Fault::DiskReadOnly(disk, scope)),
+        ];
+        let choices: Vec<Fault> = weighted
+            .into_iter()
+            .flat_map(|(weight, fault)| std::iter::repeat_n(fault, weight))
+            .collect();
+        rng.pick(&choices)
+    }
+}
+
+/// Returns true if `next` cannot be injected while `active` lasts.
+fn precludes(active: Fault, next: Fault) -> bool {
+    let needs_both_nodes = matches!(next, Fault::Blackout { .. });
+    match active {
+        Fault::PowerCut(role) | Fault::Reboot(role) => {
+            needs_both_nodes || next.target() == Some(role)
+        }
+        Fault::Blackout { .. } => needs_both_nodes || next.target().is_some(),
+        _ => active == next,
+    }
+}

@@ -1,0 +1,271 @@
+//! Shows that each check detects what it exists for: first with real daemons, then with prepared
+//! histories.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::Duration;
+use tests::fault_injection::check::AckMode::{Async, Disk, Fsync, Memory};
+use tests::fault_injection::check::{
+    Ack, AckMode, Exposure, Impact, Survivors, Violation, check_durability, check_settled,
+    check_single_primary,
+};
+use tests::fault_injection::driver::{Driver, Options};
+use tests::fault_injection::fault::{Fault, Partition, Role};
+use tests::fault_injection::record::{
+    Contents, Instance, RECORD_SIZE, Record, Storage, encode, round_directory,
+};
+use tests::fault_injection::schedule::{Event, Step, generate_round};
+use tests::lab::scenario;
+
+const LIMIT: Duration = Duration::from_secs(600);
+
+macro_rules! assert_reports {
+    ($violations:expr, $pattern:pat) => {{
+        let violations = &$violations;
+        assert!(
+            violations.iter().any(|one| matches!(one, $pattern)),
+            "{} is not among {violations:?}",
+            stringify!($pattern)
+        );
+    }};
+}
+
+fn await_ack(role: Role) -> Step {
+    Step::Await(Event::Ack(role), Duration::from_secs(60))
+}
+
+#[test]
+fn a_split_brain_without_a_witness_is_detected() {
+    scenario("faults-split", LIMIT, |lab| {
+        let options = Options {
+            has_witness: false,
+            ..Options::new(Memory, 0, 0)
+        };
+        let partition = Fault::Partition(Partition::Peers);
+        let violations = Driver::start(lab, options).run_round(&[
+            Step::Inject(partition),
+            await_ack(Role::Secondary),
+            await_ack(Role::Primary),
+            await_ack(Role::Secondary),
+            Step::Heal(partition),
+        ]);
+        assert_reports!(violations, Violation::TwoPrimaries { .. });
+        assert_reports!(violations, Violation::Lost(_));
+    });
+}
+
+/// `ack = "memory"` does not keep the promise of `ack = "disk"`. This also shows that a simulated
+/// power cut really loses unflushed data.
+#[test]
+fn records_lost_in_a_blackout_are_detected() {
+    scenario("faults-blackout", LIMIT, |lab| {
+        let options = Options {
+            promised_ack: Disk,
+            ..Options::new(Memory, 0, 0)
+        };
+        let mut driver = Driver::start(lab, options);
+        let blackout = Fault::Blackout {
+            boots_first: Role::Primary,
+        };
+        // A checkpoint just before the blackout can have flushed everything.
+        let violations = (0..5)
+            .map(|_| driver.run_round(&[Step::Inject(blackout), Step::Heal(blackout)]))
+            .find(|violations| !violations.is_empty())
+            .unwrap_or_default();
+        assert_reports!(violations, Violation::Lost(_));
+    });
+}
+
+#[test]
+fn a_damaged_replica_and_a_failed_recovery_are_detected() {
+    scenario("faults-damage", LIMIT, |lab| {
+        let mut driver = Driver::start(lab, Options::new(Memory, 0, 0));
+        let violations = driver.run_round(&[]);
+        assert!(violations.is_empty(), "{violations:?}");
+
+        let replica = &driver.rig.replicas(driver.rig.primary)[0];
+        let path = round_directory(replica, 1).join("log-1");
+        let log = File::options().write(true).open(path).unwrap();
+        let modified = log.metadata().unwrap().modified().unwrap();
+        log.write_all_at(b"damage", 100).unwrap();
+        log.set_modified(modified).unwrap();
+        drop(log);
+        let violations = driver.run_round(&[]);
+        assert_reports!(violations, Violation::TreesDiffer(_));
+        assert_reports!(violations, Violation::Corrupt(_));
+        assert_reports!(violations, Violation::LostLater(_));
+
+        driver.options.recovery_timeout = Duration::from_secs(1);
+        let violations = driver.run_round(&[Step::Inject(Fault::PowerCut(Role::Secondary))]);
+        assert_reports!(violations, Violation::NotRecovered(_));
+    });
+}
+
+/// Returns an unflushed record of `node` that was sent at second `id` and acknowledged at once.
+fn ack(id: u64, node: char) -> Ack {
+    Ack {
+        record: Record {
+            id,
+            round: 1,
+            directory: 0,
+            storage: Storage::Log(0),
+            flush: false,
+        },
+        instance: Instance { node, nonce: 0 },
+        sent: Duration::from_secs(id),
+        received: Duration::from_secs(id) + Duration::from_millis(1),
+    }
+}
+
+fn flushed(mut ack: Ack) -> Ack {
+    ack.record.flush = true;
+    ack
+}
+
+fn contents(ids: &[u64]) -> Contents {
+    Contents {
+        ids: ids.iter().copied().collect(),
+        corrupt: Vec::new(),
+    }
+}
+
+/// Checks `acks` after faults with `impacts` hit a synchronised pair at second 10.
+fn check(mode: AckMode, acks: &[Ack], impacts: &[Impact], live: &[u64]) -> Vec<Violation> {
+    let mut exposure = Exposure::default();
+    for &impact in impacts {
+        exposure.add(impact, Duration::from_secs(10), true);
+    }
+    let survivors = Survivors {
+        live: contents(live),
+        preserved: Contents::default(),
+    };
+    check_durability(mode, acks, &exposure, &survivors)
+}
+
+#[test]
+fn an_unflushed_record_may_be_lost_only_as_the_mode_permits() {
+    use Impact::{Abrupt, CacheLoss, DoubleCacheLoss, Harmless, Orderly};
+    let cases: [(&[Impact], &[AckMode]); 7] = [
+        (&[Harmless, Orderly], &[]),
+        (&[Abrupt], &[Fsync, Async]),
+        (&[Harmless, CacheLoss], &[Fsync, Async]),
+        (&[CacheLoss, Abrupt], &[Fsync, Async]),
+        (&[Abrupt, CacheLoss], &[Fsync, Async, Memory]),
+        (&[CacheLoss, CacheLoss], &[Fsync, Async, Memory]),
+        (&[DoubleCacheLoss], &[Fsync, Async, Memory]),
+    ];
+    for (impacts, permitted) in cases {
+        for mode in [Fsync, Memory, Disk, Async] {
+            let is_accepted = check(mode, &[ack(1, 'a')], impacts, &[]).is_empty();
+            assert_eq!(
+                is_accepted,
+                permitted.contains(&mode),
+                "{mode:?} {impacts:?}"
+            );
+        }
+    }
+    let after_the_fault = [ack(11, 'a')];
+    assert_reports!(
+        check(Memory, &after_the_fault, &[DoubleCacheLoss], &[]),
+        Violation::Lost(_)
+    );
+}
+
+#[test]
+fn a_flush_protects_its_record_and_earlier_records_in_the_same_file() {
+    let impacts = [Impact::DoubleCacheLoss];
+    let mut acks = [ack(1, 'a'), flushed(ack(2, 'a'))];
+    for mode in [Fsync, Memory, Disk] {
+        assert_reports!(check(mode, &acks, &impacts, &[1]), Violation::Lost(_));
+        assert_reports!(check(mode, &acks, &impacts, &[2]), Violation::Lost(_));
+    }
+    acks[0].record.storage = Storage::Log(1);
+    assert!(check(Fsync, &acks, &impacts, &[2]).is_empty());
+}
+
+#[test]
+fn records_may_be_missing_only_from_the_end_of_a_term() {
+    let acks = [ack(1, 'a'), ack(2, 'a'), ack(3, 'b')];
+    for mode in [Fsync, Async] {
+        assert!(check(mode, &acks, &[Impact::Abrupt], &[1, 3]).is_empty());
+        assert_reports!(
+            check(mode, &acks, &[Impact::Abrupt], &[2, 3]),
+            Violation::NotAPrefix { .. }
+        );
+    }
+}
+
+#[test]
+fn async_must_preserve_a_flushed_record_in_a_conflict_copy() {
+    let acks = [flushed(ack(1, 'a'))];
+    let mut exposure = Exposure::default();
+    exposure.add(Impact::CacheLoss, Duration::from_secs(10), true);
+    let mut survivors = Survivors::default();
+    assert_reports!(
+        check_durability(Async, &acks, &exposure, &survivors),
+        Violation::NotPreserved(_)
+    );
+    survivors.preserved = contents(&[1]);
+    assert!(check_durability(Async, &acks, &exposure, &survivors).is_empty());
+    assert_reports!(
+        check_durability(Fsync, &acks, &exposure, &survivors),
+        Violation::Lost(_)
+    );
+    assert_reports!(
+        check_settled(&acks, &survivors.live),
+        Violation::LostLater(_)
+    );
+}
+
+#[test]
+fn a_stale_acknowledgement_is_detected_but_a_delayed_one_is_accepted() {
+    let mut acks = [ack(1, 'a'), ack(3, 'b'), ack(4, 'a')];
+    assert_reports!(
+        check_single_primary(Memory, &acks),
+        Violation::TwoPrimaries { .. }
+    );
+    assert!(check_single_primary(Fsync, &acks).is_empty());
+    assert_reports!(
+        check_single_primary(Fsync, &acks.map(flushed)),
+        Violation::TwoPrimaries { .. }
+    );
+    acks[2].sent = Duration::from_secs(2);
+    assert!(check_single_primary(Memory, &acks).is_empty());
+}
+
+#[test]
+fn the_reader_accepts_zeros_but_not_damaged_records() {
+    let mut damaged = encode(2);
+    damaged[RECORD_SIZE - 1] ^= 1;
+    let mut found = Contents::default();
+    let log = [encode(1), vec![0; RECORD_SIZE], damaged].concat();
+    found.add_file(Path::new("log"), &log);
+    assert_eq!(found.ids, BTreeSet::from([1]));
+    assert_eq!(found.corrupt, ["log at 1024"]);
+}
+
+#[test]
+fn schedules_are_repeatable_heal_every_fault_and_cover_every_kind() {
+    let mut kinds = BTreeSet::new();
+    for round in 0..500 {
+        let steps = generate_round(7, round, 3);
+        assert_eq!(steps, generate_round(7, round, 3));
+        assert_ne!(steps, generate_round(8, round, 3));
+        let mut active = Vec::new();
+        for step in steps {
+            match step {
+                Step::Inject(fault) => {
+                    assert!(!active.contains(&fault));
+                    kinds.insert(fault.kind());
+                    active.push(fault);
+                }
+                Step::Heal(fault) => active.retain(|&other| other != fault),
+                _ => {}
+            }
+        }
+        assert_eq!(active, []);
+    }
+    assert_eq!(kinds.len(), 22, "{kinds:?}");
+}
