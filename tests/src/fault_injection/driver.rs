@@ -73,7 +73,7 @@ pub struct Statistics {
     pub rounds: u64,
     /// Applied faults by kind.
     pub faults: BTreeMap<&'static str, u64>,
-    /// Faults that were applied while another one was not yet healed.
+    /// Faults that were applied while another one lasted.
     pub overlapping: u64,
     /// Faults that were applied while a daemon reported a transition.
     pub during: BTreeMap<Transition, u64>,
@@ -210,7 +210,8 @@ impl Driver {
             match step {
                 Step::Inject(fault) => {
                     if self.inject(fault, &mut exposure) {
-                        self.statistics.overlapping += u64::from(!active.is_empty());
+                        let overlaps = active.iter().any(|other| other.is_lasting());
+                        self.statistics.overlapping += u64::from(overlaps);
                         active.push(fault);
                     }
                 }

@@ -134,6 +134,12 @@ impl Fault {
         }
     }
 
+    /// Returns true if the fault lasts until it is healed. The product itself replaces a killed
+    /// engine or application.
+    pub fn is_lasting(self) -> bool {
+        !matches!(self, Fault::Kill(Process::Engine(_) | Process::Application))
+    }
+
     /// Injects the fault. Returns `None` if it does not apply in the current state, for example
     /// because the process is not running.
     pub fn inject(self, rig: &mut Rig) -> Option<Impact> {

@@ -103,6 +103,8 @@ pub struct Rig {
     pub primary: usize,
     machines: [Machine; 2],
     witness: WitnessState,
+    /// The number of active partitions.
+    partitions: usize,
 }
 
 impl Rig {
@@ -134,6 +136,7 @@ impl Rig {
         let mut rig = Rig {
             site,
             primary: 0,
+            partitions: 0,
             machines,
             witness: if has_witness {
                 WitnessState::Running
@@ -431,11 +434,13 @@ impl Rig {
             return;
         }
         let name = self.site.nodes[node].name;
-        let command = |verb, wait: &[&'static str]| match scope {
-            StopScope::Node => [&[verb, MODULE, "--node", name], wait].concat(),
-            StopScope::Cluster => [&[verb, MODULE], wait].concat(),
+        // A command for the whole cluster waits 30 s for an unreachable peer.
+        let is_peer_reachable = self.partitions == 0 && self.is_daemon_responsive(1 - node);
+        let command = |verb| match scope {
+            StopScope::Cluster if is_peer_reachable => vec![verb, MODULE, "--no-wait"],
+            _ => vec![verb, MODULE, "--node", name, "--no-wait"],
         };
-        self.operate(node, &command("stop", &["--no-wait"]));
+        self.operate(node, &command("stop"));
         let is_stopped = || {
             (self.status().0[node]["state"] == "STOP" && self.site.nodes[node].engine().is_none())
                 .then_some(())
@@ -447,14 +452,14 @@ impl Rig {
             self.machines[node].data_disks[directory].unmount(&self.site.nodes[node].host);
             self.mount_data_disk(node, directory);
         }
-        self.operate(node, &command("start", &["--no-wait"]));
+        self.operate(node, &command("start"));
     }
 }
 
 /// The network. The rules are on the hub, so they outlast the reboot of a node.
 impl Rig {
     /// Drops `traffic` until [`Rig::unblock`] is called with the same `name`.
-    pub fn block(&self, name: &str, traffic: &[Traffic]) {
+    pub fn block(&mut self, name: &str, traffic: &[Traffic]) {
         let address = |node: usize| self.site.own_socket(node).ip();
         let [mut forward, mut input, mut output] = [const { String::new() }; 3];
         for &traffic in traffic {
@@ -478,9 +483,11 @@ impl Rig {
             });
         let table = format!("table bridge {name} {{ {} }}", chains.join(" "));
         self.site.hub.run(["nft", &table]);
+        self.partitions += 1;
     }
 
-    pub fn unblock(&self, name: &str) {
+    pub fn unblock(&mut self, name: &str) {
+        self.partitions -= 1;
         self.site.hub.run(["nft", "delete table bridge", name]);
     }
 }

@@ -74,10 +74,10 @@ struct Generator {
 }
 
 impl Generator {
-    /// Starts a transition in three of five rounds, so that the next fault falls into it.
+    /// Starts a transition in half of the rounds, so that the next fault falls into it.
     fn open(&mut self) {
         use Role::{Primary, Secondary};
-        let transition = match self.rng.below(5) {
+        let transition = match self.rng.below(6) {
             0 => {
                 self.steps.push(Step::Swap);
                 return self.jitter(150);
@@ -104,6 +104,22 @@ impl Generator {
                 self.steps.push(Step::Delay(Duration::from_millis(2500)));
                 self.heal_any();
                 Transition::Resync
+            }
+            3 => {
+                // Only the first fault of a round can be a cache loss that must lose nothing.
+                let disk = self.pick_disk(Primary);
+                let scope = self.rng.pick(&[StopScope::Node, StopScope::Cluster]);
+                let fault = self.rng.pick(&[
+                    Fault::PowerCut(Primary),
+                    Fault::DiskShutdown(disk, scope),
+                    Fault::DiskReadOnly(disk, scope),
+                ]);
+                self.inject(fault);
+                self.delay();
+                if self.rng.one_in(2) {
+                    self.heal_any();
+                }
+                return;
             }
             _ => return,
         };
@@ -147,9 +163,15 @@ impl Generator {
         self.steps.push(Step::Heal(self.active.remove(index)));
     }
 
+    fn pick_disk(&mut self, node: Role) -> DataDisk {
+        let directory = self.rng.below(self.directories as u64) as usize;
+        DataDisk { node, directory }
+    }
+
     fn pick_fault(&mut self) -> Fault {
+        let role = self.rng.pick(&[Role::Primary, Role::Secondary]);
+        let disk = self.pick_disk(role);
         let rng = &mut self.rng;
-        let role = rng.pick(&[Role::Primary, Role::Secondary]);
         let process = rng.pick(&[
             Process::Daemon(role),
             Process::Engine(role),
@@ -166,10 +188,6 @@ impl Generator {
             Partition::Isolate(role),
             Partition::Total,
         ]);
-        let disk = DataDisk {
-            node: role,
-            directory: rng.below(self.directories as u64) as usize,
-        };
         let scope = rng.pick(&[StopScope::Node, StopScope::Cluster]);
         let weighted = [
             (6, Fault::Kill(process)),
