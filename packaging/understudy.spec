@@ -25,6 +25,7 @@ cp -a %{symbols}/. %{buildroot}
 %post -f %{scripts}/after-install
 %preun -f %{scripts}/before-removal
 %postun
+[ "$1" != 0 ] || rm -f /etc/systemd/system/*.d/understudy-guard-*.conf
 [ ! -d /run/systemd/system ] || systemctl daemon-reload
 
 %files

@@ -118,6 +118,13 @@ stop_container() {
     say "container $CONTAINER has stopped"
 }
 
+# probe_containers FILTER: reports the running containers that match. Without the engine, `start` fails and explains why.
+probe_containers() {
+    has "$ENGINE" || return 0
+    probe_found=$(timeout -k 1 12 "$ENGINE" ps --quiet --filter "$1") || no_engine
+    report_running "${probe_found:+container $CONTAINER}"
+}
+
 check_container() {
     find_engine
     check_state=$(state_of "$CONTAINER")

@@ -102,6 +102,17 @@ stop_application() {
     say "the application has stopped"
 }
 
+# Reports a process that listens on APP_PORT on all addresses, however it was started. It would receive the clients of the
+# virtual address. With socket activation the listener is systemd, so the port is no evidence.
+probe_port() {
+    [ -n "$APP_PORT" ] || return 0
+    cat /proc/net/tcp /proc/net/tcp6 2> /dev/null | grep -q " 0*:$(printf %04X "$APP_PORT") 0*:0000 0A " || return 0
+    if [ -n "$APP_UNIT" ] && systemd_runs; then
+        case $(systemctl show --property=TriggeredBy --value "$APP_UNIT" 2> /dev/null) in *.socket*) return 0 ;; esac
+    fi
+    report_running "a process that listens on port $APP_PORT"
+}
+
 check_application() {
     find_application
     runs || fail "the application does not run${UNIT_USED:+ (systemctl status $UNIT_USED)}"

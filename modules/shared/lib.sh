@@ -479,6 +479,27 @@ stop_unit() {
     fi
 }
 
+# ---- probe -----------------------------------------------------------------------------------------------------------
+
+# A mirror's `probe` script must report every instance that its `start` script would accept as already running. The daemon
+# kills such instances before it mounts the replicated directories.
+
+# report_units UNIT...: reports the systemd units that belong to the application.
+report_units() { for report_unit; do say "unit $report_unit"; done; }
+
+# report_running TEXT: reports a running instance, unless TEXT is empty. The daemon reads only 2 KiB, so the line is short.
+report_running() { [ -z "$1" ] || say "running $(printf '%s' "$1" | tr '\n' ' ' | cut -c 1-100)"; }
+
+# probe_with FIND LIST: FIND locates the application and may set UNIT_USED; LIST prints its running instances. If FIND fails,
+# nothing is reported, because `start` fails in the same way and explains why.
+probe_with() {
+    (
+        "$1" > /dev/null 2>&1
+        [ -z "${UNIT_USED:-}" ] || report_units "$UNIT_USED"
+        report_running "$("$2")"
+    ) || :
+}
+
 # ---- directories -----------------------------------------------------------------------------------------------------
 
 # The replicated directories, one a line (they come separated by colons or newlines).

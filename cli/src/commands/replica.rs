@@ -9,6 +9,7 @@ use crate::engine::api::{Confirmed, Status, Synced, VerifyPhase, VerifyStatus, V
 use crate::replica::Replica;
 use crate::{engine, node, output, render};
 use cluster::api::status::ModuleStatus;
+use cluster::module::unit_guard::DropIns;
 use fsrepl::node::estimate::Estimate;
 use fsrepl::node::keeping;
 use fsrepl::node::offline::Offline;
@@ -330,7 +331,17 @@ pub fn release(args: &ReleaseArgs, global: &Global) -> Outcome {
         };
         tell_released("released", words, record, global);
     }
-    Ok(())
+    let Some(drop_ins) = DropIns::of_node(&global.config, &global.state, &global.run) else {
+        return Ok(());
+    };
+    drop_ins.remove(meant).map_err(|err| {
+        Failure::new(
+            FailureKind::Failed,
+            "failed to remove the systemd drop-ins of the released modules",
+            err.to_string(),
+            "remove /etc/systemd/system/*.d/understudy-guard-MODULE.conf manually",
+        )
+    })
 }
 
 /// Gives a module that is meant and that a daemon knows, though it is stopped.

@@ -185,6 +185,8 @@ pub enum LostAddress {
 pub struct Application {
     /// How.
     pub launch: Launch,
+    /// A script that reports the application's units and running instances (mirrors only).
+    pub probe: Option<PathBuf>,
     /// Longest until it is started.
     pub start_timeout: Duration,
     /// Longest until it is stopped; then it is forced.

@@ -267,6 +267,12 @@ fn application(all: &mut KeyChanges, old: &Module, new: &Module) {
         &is.launch,
         TakesEffect::AfterRestart,
     );
+    all.option(
+        "application.probe",
+        &was.probe,
+        &is.probe,
+        TakesEffect::AfterRestart,
+    );
     all.value(
         "application.start_timeout",
         &was.start_timeout,

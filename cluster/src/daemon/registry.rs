@@ -7,6 +7,7 @@ use super::standalone;
 use crate::config::{self, Boot, Module, ModuleKind};
 use crate::engine::{Engine, Home};
 use crate::failover::{Command, Readiness};
+use crate::module::unit_guard::DropIns;
 use crossbeam::channel::bounded;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,6 +57,7 @@ pub fn start_all(node: &Arc<Node>) {
         Ok(names) => names,
         Err(problem) => return tracing::error!(%problem, "the modules cannot be listed"),
     };
+    remove_drop_ins(node, |module| !names.iter().any(|name| name == module));
     let not_loaded =
         |name: &str, why: &str| tracing::error!(module = name, why, "the module is not loaded");
     let mut modules = Vec::new();
@@ -90,8 +92,20 @@ fn remove_stale_rules() {
     }
 }
 
+/// Removes the systemd drop-ins of modules that are no longer mirrors on this node.
+fn remove_drop_ins(node: &Node, is_selected: impl Fn(&str) -> bool) {
+    if let Some(drop_ins) = DropIns::of_node(&node.config, &node.home.state, &node.home.run)
+        && let Err(err) = drop_ins.remove(is_selected)
+    {
+        tracing::warn!(%err, "failed to remove the systemd drop-ins of a removed module");
+    }
+}
+
 /// Starts the thread of a module that was loaded, if it runs on this node.
 pub fn start(node: &Arc<Node>, module: Module) -> Result<(), String> {
+    if module.kind != ModuleKind::Mirror || !module.nodes.contains(&node.me) {
+        remove_drop_ins(node, |name| name == module.name);
+    }
     if !module.nodes.contains(&node.me) {
         return Ok(());
     }
@@ -223,6 +237,7 @@ pub fn retire(node: &Node, name: &str) -> String {
         let _ = handle.inputs.send(Mail::End);
     }
     node.status_store.remove(name);
+    remove_drop_ins(node, |module| module == name);
     "removed".into()
 }
 

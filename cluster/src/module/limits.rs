@@ -35,6 +35,12 @@ pub const KILL_ROUNDS: u32 = 20;
 pub const KILL_PAUSE: Duration = Duration::from_millis(10);
 /// Longest pause after a round of killing.
 pub const KILL_PAUSE_MAX: Duration = Duration::from_millis(500);
+/// Time limit of an application's probe script.
+pub const PROBE_SCRIPT: Duration = Duration::from_secs(15);
+/// Time limit of each check that substitutes for a probe script.
+pub const STALE_CHECK: Duration = Duration::from_millis(250);
+/// Time for a stale instance to exit after it was killed.
+pub const STALE_EXIT: Duration = Duration::from_secs(10);
 /// Bytes of a run record.
 pub const RECORD: u64 = 16 * 1024;
 

@@ -323,24 +323,24 @@ macro_rules! folder {
 
 /// In the order in which they are shown.
 const SOURCES: &[TemplateFolder] = &[
-    folder!("mirror": "start" "stop" "check-running" + "lib.sh" "generic.sh" "alike"),
+    folder!("mirror": "start" "stop" "probe" "check-running" + "lib.sh" "generic.sh" "alike"),
     folder!("farm": "start" "stop" "check-running" + "lib.sh" "generic.sh"),
     folder!("service": "start" "stop" "check-running" + "lib.sh" "generic.sh"),
-    folder!("postgresql": "start" "stop" "check-sql" "server.sh" + "lib.sh" "alike"),
-    folder!("mysql": "start" "stop" "check-sql" "server.sh" + "lib.sh" "mysql.sh" "alike"),
-    folder!("mariadb": "start" "stop" "check-sql" "server.sh" + "lib.sh" "mysql.sh" "alike"),
-    folder!("oracle": "start" "stop" "check-sql" "server.sh" + "lib.sh" "alike"),
-    folder!("firebird": "start" "stop" "check-sql" "server.sh" + "lib.sh" "alike"),
-    folder!("sqlserver": "start" "stop" "check-sql" "server.sh" + "lib.sh" "alike"),
+    folder!("postgresql": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "alike"),
+    folder!("mysql": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "mysql.sh" "alike"),
+    folder!("mariadb": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "mysql.sh" "alike"),
+    folder!("oracle": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "alike"),
+    folder!("firebird": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "alike"),
+    folder!("sqlserver": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "alike"),
     folder!("nginx": "start" "stop" "check-http" "server.sh" + "lib.sh" "web.sh"),
     folder!("apache": "start" "stop" "check-http" "server.sh" + "lib.sh" "web.sh"),
-    folder!("docker": "start" "stop" "check-container" "server.sh" "compose.sh" + "lib.sh" "container.sh" "alike"),
-    folder!("podman": "start" "stop" "check-container" "server.sh" + "lib.sh" "container.sh" "alike"),
-    folder!("kvm": "start" "stop" "check-guest" "server.sh" + "lib.sh"),
-    folder!("nfs": "start" "stop" "check-server" "server.sh" + "lib.sh" "alike"),
-    folder!("samba": "start" "stop" "check-server" "server.sh" + "lib.sh" "alike"),
-    folder!("samba-nfs": "start" "stop" "server.sh" + "lib.sh" "alike"),
-    folder!("k3s": "start" "stop" "check-api" "server.sh" + "lib.sh" "alike"),
+    folder!("docker": "start" "stop" "probe" "check-container" "server.sh" "compose.sh" + "lib.sh" "container.sh" "alike"),
+    folder!("podman": "start" "stop" "probe" "check-container" "server.sh" + "lib.sh" "container.sh" "alike"),
+    folder!("kvm": "start" "stop" "probe" "check-guest" "server.sh" + "lib.sh"),
+    folder!("nfs": "start" "stop" "probe" "check-server" "server.sh" + "lib.sh" "alike"),
+    folder!("samba": "start" "stop" "probe" "check-server" "server.sh" + "lib.sh" "alike"),
+    folder!("samba-nfs": "start" "stop" "probe" "server.sh" + "lib.sh" "alike"),
+    folder!("k3s": "start" "stop" "probe" "check-api" "server.sh" + "lib.sh" "alike"),
 ];
 
 // Kinds of values, and what each accepts. What is refused here would be an error in the module that is written.

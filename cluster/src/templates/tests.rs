@@ -28,6 +28,9 @@ fn scripts(module: &toml::Table) -> Vec<String> {
         .iter()
         .map(|key| application[*key].as_str().unwrap().to_owned())
         .collect();
+    if module["kind"].as_str() == Some("mirror") {
+        found.push(application["probe"].as_str().unwrap().to_owned());
+    }
     let checks = module["check"].as_array().unwrap();
     found.extend(
         module

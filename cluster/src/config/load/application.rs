@@ -20,6 +20,9 @@ const RESTART_WINDOW: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) fn read(section: &Section<'_>, context: &ModuleContext<'_>) -> Option<Application> {
     let launch = launch(section, context);
+    let probe = section
+        .get("probe")
+        .map_or(Some(None), |value| script(&value, context.folder).map(Some));
     let time = |key, default| {
         section
             .get(key)
@@ -33,6 +36,7 @@ pub(super) fn read(section: &Section<'_>, context: &ModuleContext<'_>) -> Option
     section.finish();
     Some(Application {
         launch: launch?,
+        probe: probe?,
         start_timeout: start_timeout?,
         stop_timeout: stop_timeout?,
         max_restarts: max_restarts?,

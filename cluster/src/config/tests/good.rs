@@ -115,6 +115,7 @@ fn the_contracts_module() {
                 start: home.join("start"),
                 stop: home.join("stop")
             },
+            probe: None,
             start_timeout: s(60),
             stop_timeout: s(60),
             max_restarts: 3,

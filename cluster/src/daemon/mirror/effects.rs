@@ -34,6 +34,10 @@ impl Mirror {
         match effect {
             Effect::Tell(step, serves) => self.tell(&step, serves),
             Effect::Follow(keeping) => {
+                if self.disk.is_replica() {
+                    self.stale.evict_on_secondary();
+                    self.stale.refresh_unit_guard();
+                }
                 // What never was a replica is given up for the peer's: the operator named the good side.
                 let role = |mirror: &Mirror, place| RoleSpec::Secondary {
                     discard: keeping || mirror.disk.may_discard(place),
@@ -126,7 +130,10 @@ impl Mirror {
                 }
             }
             Effect::RemoveAddresses(purpose) => self.release_addresses(purpose.into()),
-            Effect::StartApplication(purpose) => self.order(ApplicationRunner::start, purpose),
+            Effect::StartApplication(purpose) => match self.stale.before_start() {
+                Ok(()) => self.order(ApplicationRunner::start, purpose),
+                Err(reason) => inputs.push_back(Input::Event(Event::AppFailed(reason))),
+            },
             Effect::StopApplication(purpose) => self.order(ApplicationRunner::stop, purpose),
             Effect::ForceApplication(purpose) => self.order(ApplicationRunner::force_stop, purpose),
             Effect::KillApplication(purpose) => self.order(ApplicationRunner::kill, purpose),
@@ -166,6 +173,11 @@ impl Mirror {
         });
         if let Some(missing) = missing {
             return Err(missing);
+        }
+        if self.disk.is_replica() {
+            self.stale.before_mount()?;
+        } else {
+            self.stale.before_first_mount()?;
         }
         self.start_engine(|mirror, place| {
             let mut superseded = superseded.clone();
@@ -212,6 +224,10 @@ impl Mirror {
         };
         if self.view.as_ref().is_some_and(|view| view.is_primary()) {
             return self.leave_directories(engine);
+        }
+        // The directory is writable between the exit of this engine and the primary's mount.
+        if self.disk.is_replica() {
+            self.stale.evict_on_secondary();
         }
         if let Err(why) = engine.call_all(&api::Request::Seal {}) {
             tracing::warn!(module = self.module.name, %why, "the engine does not end its session: it is killed");

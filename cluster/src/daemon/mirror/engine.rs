@@ -141,6 +141,9 @@ impl Mirror {
         self.disk.see(&view);
         self.drive(Input::Stored(self.disk.stored()));
         let application = view.is_primary() && view.serving && self.app.adopt();
+        if application {
+            self.stale.adopt();
+        }
         self.drive(Input::Found(report(&view), application));
         if self.controller.addressed()
             && let Err(why) = self.acquire(self.controller.purpose().into())

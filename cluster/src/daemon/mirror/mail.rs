@@ -61,6 +61,7 @@ impl Mirror {
             Mail::Files(module) => self.module = module,
             Mail::Guard(on) => {
                 self.guarded = on;
+                self.guard_units();
                 if on {
                     self.guard();
                 } else if self.engine.is_none() {

@@ -7,6 +7,7 @@
 //! mail.rs      what happens                   effects.rs  what the controller wants, done
 //! engine.rs    the engines' processes         data.rs     what the replica is, and who still uses it
 //! scripted.rs  addresses that scripts move
+//! stale.rs     instances that predate the mount
 //! ```
 
 mod data;
@@ -14,6 +15,7 @@ mod effects;
 mod engine;
 mod mail;
 mod scripted;
+mod stale;
 
 pub use data::Disk;
 
@@ -41,6 +43,7 @@ use fsrepl::node::options::Ack;
 use parking_lot::Mutex;
 use scripted::Scripted;
 use serde_json::json;
+use stale::StaleGuard;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -90,6 +93,7 @@ pub struct Mirror {
     _alike: Option<Alike>,
     alike: CheckLines,
     scripted: Scripted,
+    stale: StaleGuard,
     /// The directory is covered while nothing runs on it.
     guarded: bool,
     /// A module that this one depends on and that does not serve.
@@ -168,6 +172,7 @@ impl Mirror {
             _alike,
             alike: CheckLines::new(),
             scripted,
+            stale: StaleGuard::new(node, module),
             guarded: node.status_store.desired(&module.name).guard,
             missing: None,
             shown: None,
@@ -221,6 +226,18 @@ impl Mirror {
         self.compare_configuration();
         self.watch_quorum();
         self.drive(Input::Tick);
+        self.guard_units();
+    }
+
+    /// Keeps the application's services from starting unless this node is the primary.
+    fn guard_units(&mut self) {
+        if !self.guarded && self.controller.machine().phase() == Phase::Stopped {
+            self.stale.set_unit_guard(false);
+        } else if self.disk.is_replica() {
+            self.stale.set_unit_guard(true);
+        }
+        // Otherwise nothing changes. Before the first start, the application runs without
+        // understudy; a replica that cannot be read keeps the drop-ins that it has.
     }
 
     /// Tells the controller, does what it says, and tells it what comes of that.

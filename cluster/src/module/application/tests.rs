@@ -87,6 +87,7 @@ impl Bench {
             folder: self.path("module"),
             application: self.launch.clone().map(|launch| config::Application {
                 launch,
+                probe: None,
                 start_timeout: LONG,
                 stop_timeout: LONG,
                 max_restarts: 3,

@@ -1,0 +1,215 @@
+//! Keeps instances of the application that predate the mount from serving (ADR 65).
+//!
+//! Inspections block the module's thread for at most the bounds in `module::limits`. They run only
+//! when the role changes, while this node serves no clients.
+
+use super::super::node::Node;
+use super::super::parts;
+use super::super::status_store::StatusStore;
+use crate::config::Module;
+use crate::module::stale::{Inspector, StaleError};
+use crate::module::unit_guard::{DropIns, is_system_node};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// A promotion that follows an eviction within this time does not repeat it. This only shortens
+/// failovers: the inspection after the mount is never skipped.
+const RECENT: Duration = Duration::from_secs(1);
+
+/// Evicts stale instances of one module's application and maintains its drop-ins.
+pub(super) struct StaleGuard {
+    module: Arc<Module>,
+    status_store: Arc<StatusStore>,
+    /// `None` if the module has no application.
+    inspector: Option<Inspector>,
+    /// `None` if this node must not change the machine's units.
+    drop_ins: Option<DropIns>,
+    is_system_node: bool,
+    /// Whether the drop-ins should exist; `None` until that is first decided.
+    guards_units: Option<bool>,
+    /// Counts changes of `guards_units`. An installer holds the lock while it writes, and writes
+    /// nothing if the count has changed since it was spawned.
+    revision: Arc<Mutex<u64>>,
+    evicted_at: Option<Instant>,
+    /// Whatever runs now was started after the current mount.
+    is_mount_verified: bool,
+}
+
+impl StaleGuard {
+    pub(super) fn new(node: &Arc<Node>, module: &Arc<Module>) -> StaleGuard {
+        let (config, home) = (&node.config, &node.home);
+        StaleGuard {
+            module: module.clone(),
+            status_store: node.status_store.clone(),
+            inspector: module.application.clone().map(|application| Inspector {
+                application,
+                checks: module.checks.clone(),
+                setup: parts::checks(node, module),
+            }),
+            drop_ins: DropIns::of_node(config, &home.state, &home.run),
+            is_system_node: is_system_node(config, &home.state, &home.run),
+            guards_units: None,
+            revision: Arc::default(),
+            evicted_at: None,
+            is_mount_verified: false,
+        }
+    }
+
+    /// Evicts instances on a replica that is not the primary. Failures are only logged.
+    ///
+    /// If several nodes share the machine, an instance might be the primary's, so nothing is done.
+    pub(super) fn evict_on_secondary(&mut self) {
+        if self.is_system_node {
+            let result = self.evict();
+            self.evicted_at = result.is_ok().then(Instant::now);
+            result.unwrap_or_else(|err| self.log_failure(&err));
+        }
+    }
+
+    /// Prepares for mounting a replica. An error cancels the promotion.
+    pub(super) fn before_mount(&mut self) -> Result<(), String> {
+        self.is_mount_verified = false;
+        let evicted_at = self.evicted_at.take();
+        if evicted_at.is_some_and(|at| at.elapsed() < RECENT) {
+            return Ok(());
+        }
+        match self.evict() {
+            Ok(()) => Ok(()),
+            // `before_start` inspects again, and treats a failure as a failed start.
+            Err(err @ StaleError::Inspection(_)) => {
+                self.log_failure(&err);
+                Ok(())
+            }
+            Err(err @ StaleError::Survived(_)) => Err(err.to_string()),
+        }
+    }
+
+    /// Prepares for the first mount of directories that are not a replica yet.
+    ///
+    /// A running instance may hold the only copy of recent data in memory, so it is not killed.
+    pub(super) fn before_first_mount(&mut self) -> Result<(), String> {
+        self.is_mount_verified = false;
+        let Some(inspector) = &self.inspector else {
+            return Ok(());
+        };
+        let found = inspector.inspect().map_err(|err| err.to_string())?;
+        if found.is_running() {
+            return Err(format!(
+                "the directories are in use by the application ({found}); stop it first, a service \
+                 with `systemctl disable --now` on both nodes"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Evicts whatever started while the directories were being mounted. An error fails the start.
+    pub(super) fn before_start(&mut self) -> Result<(), String> {
+        if !self.is_mount_verified {
+            self.evict().map_err(|err| err.to_string())?;
+            self.is_mount_verified = true;
+        }
+        Ok(())
+    }
+
+    /// Records that a previous daemon started the application on the current mount.
+    pub(super) fn adopt(&mut self) {
+        self.is_mount_verified = true;
+    }
+
+    fn evict(&self) -> Result<(), StaleError> {
+        let Some(inspector) = &self.inspector else {
+            return Ok(());
+        };
+        inspector.evict(|found| {
+            let text = format!(
+                "the application was started outside understudy ({found}) and may hold stale \
+                 data: killing it"
+            );
+            self.status_store
+                .note(&self.module.name, &text, "stale_instance");
+        })
+    }
+
+    fn log_failure(&self, err: &StaleError) {
+        self.status_store
+            .note(&self.module.name, &err.to_string(), "stale_check_failed");
+    }
+
+    /// Installs or removes the drop-ins if `wanted` differs from the previous call.
+    pub(super) fn set_unit_guard(&mut self, wanted: bool) {
+        if self.guards_units.replace(wanted) != Some(wanted) {
+            self.refresh_unit_guard();
+        }
+    }
+
+    /// Updates the drop-ins. The set of units can change, for example when a package is installed.
+    pub(super) fn refresh_unit_guard(&self) {
+        let (Some(drop_ins), Some(wanted)) = (&self.drop_ins, self.guards_units) else {
+            return;
+        };
+        let revision = {
+            let mut current = self.revision.lock();
+            *current += 1;
+            *current
+        };
+        let result = match self.inspector.clone().filter(|_| wanted) {
+            Some(inspector) => self.spawn_installer(inspector, drop_ins.clone(), revision),
+            None => drop_ins.remove(|module| module == self.module.name),
+        };
+        if let Err(err) = result {
+            log_drop_in_failure(&self.status_store, &self.module.name, &err.to_string());
+        }
+    }
+
+    /// Installs in the background, because this also happens on a primary that serves clients.
+    fn spawn_installer(
+        &self,
+        inspector: Inspector,
+        drop_ins: DropIns,
+        revision: u64,
+    ) -> std::io::Result<()> {
+        let (current, status_store) = (self.revision.clone(), self.status_store.clone());
+        let install = move || {
+            if let Err(err) = install(&inspector, &drop_ins, &current, revision) {
+                log_drop_in_failure(&status_store, &inspector.setup.environment.module, &err);
+            }
+        };
+        let thread = std::thread::Builder::new().name("unit-guard".into());
+        thread.spawn(install).map(drop)
+    }
+}
+
+impl Drop for StaleGuard {
+    /// Cancels a pending installer. Existing drop-ins stay, since they must outlive the daemon.
+    fn drop(&mut self) {
+        *self.revision.lock() += 1;
+    }
+}
+
+fn install(
+    inspector: &Inspector,
+    drop_ins: &DropIns,
+    current: &Mutex<u64>,
+    revision: u64,
+) -> Result<(), String> {
+    let found = inspector.inspect().map_err(|err| err.to_string())?;
+    let units: Vec<&str> = found.units.iter().map(|unit| unit.name.as_str()).collect();
+    let environment = &inspector.setup.environment;
+    let changed = {
+        let current = current.lock();
+        *current == revision
+            && drop_ins
+                .install(&environment.module, &units, &environment.directories)
+                .map_err(|err| err.to_string())?
+    };
+    if changed { drop_ins.reload() } else { Ok(()) }
+}
+
+fn log_drop_in_failure(status_store: &StatusStore, module: &str, err: &str) {
+    let text = format!(
+        "failed to update the systemd drop-ins that refuse a start on the secondary: {err}; \
+         correct this and restart the daemon"
+    );
+    status_store.note(module, &text, "unit_guard_failed");
+}

@@ -1,0 +1,346 @@
+//! Finds and kills instances of the application that were started before the current mount.
+//!
+//! Such an instance may hold old data in memory. `systemctl start` and most start scripts succeed
+//! when the application is already running, so it would be adopted and serve that data. The daemon
+//! therefore starts an application on a new mount only after it has seen that no instance exists
+//! (ADR 65).
+
+use super::checks::{Setup, probe::probe};
+use super::process::{Plan, shortened};
+use super::systemd::Systemd;
+use super::{CallContext, limits};
+use crate::config::{Application, Check, CheckKind, FailurePolicy, Launch};
+use std::ffi::OsString;
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// Inspects the application of one mirror module on this node.
+#[derive(Clone)]
+pub struct Inspector {
+    pub application: Application,
+    pub checks: Vec<Check>,
+    pub setup: Setup,
+}
+
+/// A systemd unit that belongs to the application.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unit {
+    /// The canonical name, including the type suffix.
+    pub name: String,
+    state: UnitActivity,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum UnitActivity {
+    Inactive,
+    Failed,
+    /// Active, or in any transition.
+    Running,
+}
+
+/// The result of one inspection.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Findings {
+    /// All units of the application, running or not.
+    pub units: Vec<Unit>,
+    /// The instances that the probe script reported.
+    instances: Vec<String>,
+}
+
+/// The reason why the absence of stale instances is not established.
+#[derive(Debug, thiserror::Error)]
+pub enum StaleError {
+    #[error("failed to check whether the application is already running: {0}")]
+    Inspection(String),
+    #[error(
+        "the application was started outside understudy ({0}) and could not be stopped; it may \
+         hold stale data, so stop it manually"
+    )]
+    Survived(String),
+}
+
+impl Findings {
+    /// Returns true if any part of the application is running.
+    pub fn is_running(&self) -> bool {
+        !self.instances.is_empty() || self.names(UnitActivity::Running).next().is_some()
+    }
+
+    fn names(&self, state: UnitActivity) -> impl Iterator<Item = &str> {
+        let matching = self.units.iter().filter(move |unit| unit.state == state);
+        matching.map(|unit| unit.name.as_str())
+    }
+}
+
+impl fmt::Display for Findings {
+    /// Lists what is running.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut parts: Vec<&str> = self.names(UnitActivity::Running).collect();
+        for instance in &self.instances {
+            if !parts.contains(&instance.as_str()) {
+                parts.push(instance);
+            }
+        }
+        f.write_str(&parts.join(", "))
+    }
+}
+
+impl Inspector {
+    /// Returns the application's units and running instances. Changes nothing.
+    ///
+    /// # Errors
+    /// The probe script or `systemctl` failed or timed out.
+    pub fn inspect(&self) -> Result<Findings, StaleError> {
+        let (mut names, instances) = match &self.application.probe {
+            Some(script) => parse_probe(&self.run_probe(script)?),
+            None => (self.units_of_mirror_template(), Vec::new()),
+        };
+        if let Launch::Unit(unit) = &self.application.launch {
+            names.push(unit.clone());
+        }
+        let units = match &self.setup.systemd {
+            Some(systemd) => resolve_units(systemd, &names).map_err(StaleError::Inspection)?,
+            None => Vec::new(),
+        };
+        Ok(Findings { units, instances })
+    }
+
+    /// Kills every running instance, and passes a description of it to `report`.
+    ///
+    /// There is no clean shutdown, because an application that saves its state on SIGTERM would
+    /// overwrite the replica with stale data.
+    ///
+    /// # Errors
+    /// The inspection failed, or an instance is still running after [`limits::STALE_EXIT`].
+    pub fn evict(&self, report: impl Fn(&str)) -> Result<(), StaleError> {
+        let mut found = self.inspect()?;
+        if found.is_running() {
+            report(&found.to_string());
+            self.kill(&found);
+            found = self.wait_for_exit()?;
+        } else if let Some(evidence) = self.passing_checks() {
+            // A check may observe something that the module does not control, so it justifies a
+            // stop but never a refusal to start.
+            report(&evidence);
+            self.force_stop();
+        }
+        // Refused starts count towards systemd's start limit, which must not block the real start.
+        self.systemctl(&["reset-failed"], found.names(UnitActivity::Failed));
+        Ok(())
+    }
+
+    fn kill(&self, found: &Findings) {
+        // Kill all units before stopping any: stopping a socket stops its service cleanly.
+        let running = || found.names(UnitActivity::Running);
+        self.systemctl(&["kill", "--signal=SIGKILL"], running());
+        self.systemctl(&["stop", "--no-block"], running());
+        if !found.instances.is_empty() {
+            self.force_stop();
+        }
+    }
+
+    fn wait_for_exit(&self) -> Result<Findings, StaleError> {
+        let deadline = Instant::now() + limits::STALE_EXIT;
+        let mut pause = limits::LOOK;
+        loop {
+            let found = self.inspect()?;
+            if !found.is_running() {
+                return Ok(found);
+            }
+            if Instant::now() >= deadline {
+                return Err(StaleError::Survived(found.to_string()));
+            }
+            std::thread::sleep(pause);
+            pause = (pause * 2).min(limits::LOOK_MAX);
+        }
+    }
+
+    fn run_probe(&self, script: &Path) -> Result<String, StaleError> {
+        let plan = self.script(script, "probe", false);
+        capture(&plan, limits::PROBE_SCRIPT).map_err(StaleError::Inspection)
+    }
+
+    /// Runs the stop script with force. The next inspection decides whether it worked.
+    fn force_stop(&self) {
+        if let Launch::Scripts { stop, .. } = &self.application.launch
+            && let Err(err) = capture(&self.script(stop, "stop", true), limits::FORCE)
+        {
+            let module = &self.setup.environment.module;
+            tracing::warn!(module, err, "failed to stop a stale instance");
+        }
+    }
+
+    fn script(&self, script: &Path, action: &str, force: bool) -> Plan {
+        let context = CallContext {
+            action: action.to_owned(),
+            ..(self.setup.context)()
+        };
+        Plan {
+            command: vec![self.setup.folder.join(script).into_os_string()],
+            environment: self.setup.environment.values(&context, force),
+            folder: self.setup.folder.clone(),
+        }
+    }
+
+    /// Applies `verb` to each unit. Failures are normal: a socket, for example, has no process.
+    fn systemctl<'a>(&self, verb: &[&str], units: impl Iterator<Item = &'a str>) {
+        let Some(systemd) = &self.setup.systemd else {
+            return;
+        };
+        for unit in units {
+            if let Err(err) = capture(&command(systemd.control(verb, unit)), limits::UNIT_ANSWER) {
+                tracing::debug!(unit, err, "systemctl failed");
+            }
+        }
+    }
+
+    /// Returns the units of a module that was created from `mirror` before it had a probe script.
+    fn units_of_mirror_template(&self) -> Vec<String> {
+        let variables = &self.setup.environment.variables;
+        ["APP_UNIT", "APP_TRIGGERS"]
+            .into_iter()
+            .filter_map(|name| variables.get(name))
+            .flat_map(|units| units.split_whitespace().map(str::to_owned))
+            .collect()
+    }
+
+    /// For scripts without a probe: describes the application's local checks if all of them pass.
+    ///
+    /// The stop script is not called without such evidence, because it might signal a process ID
+    /// from a PID file that was replicated from the other node.
+    fn passing_checks(&self) -> Option<String> {
+        let has_scripts = matches!(self.application.launch, Launch::Scripts { .. });
+        if !has_scripts || self.application.probe.is_some() {
+            return None;
+        }
+        let results: Vec<String> = self
+            .checks
+            .iter()
+            .filter_map(|check| local_check(check, &self.setup.environment.virtual_ips))
+            .map(|kind| probe(&kind, limits::STALE_CHECK, &self.setup).ok())
+            .collect::<Option<_>>()?;
+        (!results.is_empty()).then(|| results.join(", "))
+    }
+}
+
+/// Returns the form of `check` that passes only if the application runs on this node, if any.
+fn local_check(check: &Check, virtual_ips: &[IpAddr]) -> Option<CheckKind> {
+    // Only a check that is repaired by a restart observes the application itself.
+    if check.on_failure != FailurePolicy::Restart {
+        return None;
+    }
+    let to_loopback = |address: &SocketAddr| {
+        let ip = match address.ip() {
+            ip if ip.is_loopback() => ip,
+            ip if !virtual_ips.contains(&ip) => return None,
+            IpAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+            IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+        };
+        Some(SocketAddr::new(ip, address.port()))
+    };
+    match &check.kind {
+        CheckKind::Process { .. } | CheckKind::Unit { .. } => Some(check.kind.clone()),
+        CheckKind::Tcp { addresses } => Some(CheckKind::Tcp {
+            addresses: vec![addresses.iter().find_map(to_loopback)?],
+        }),
+        _ => None,
+    }
+}
+
+/// Splits the output of a probe script into unit names and instances. Other lines are ignored.
+fn parse_probe(output: &str) -> (Vec<String>, Vec<String>) {
+    let (mut units, mut instances) = (Vec::new(), Vec::new());
+    for line in output.lines().map(str::trim) {
+        match line.split_once(' ') {
+            Some(("unit", name)) => units.push(name.trim().to_owned()),
+            Some(("running", text)) => instances.push(shortened(text, limits::SHOWN)),
+            None if line == "running" => instances.push("reported by the probe".to_owned()),
+            _ => {}
+        }
+    }
+    (units, instances)
+}
+
+/// Queries the named units and the units that are `PartOf=` them, as `postgresql@15-main.service`
+/// is part of `postgresql.service`.
+fn resolve_units(systemd: &Systemd, names: &[String]) -> Result<Vec<Unit>, String> {
+    let query = |name: &str| {
+        let show = systemd.control(&["show", "--property=Id,ActiveState,ConsistsOf"], name);
+        let output = capture(&command(show), limits::UNIT_ANSWER)?;
+        parse_unit(&output).ok_or_else(|| format!("systemctl reported no state for {name}"))
+    };
+    let mut units = Vec::new();
+    for name in names {
+        let (unit, parts) = query(name)?;
+        units.push(unit);
+        for part in parts {
+            units.push(query(&part)?.0);
+        }
+    }
+    units.sort_by(|a, b| a.name.cmp(&b.name));
+    units.dedup_by(|a, b| a.name == b.name);
+    Ok(units)
+}
+
+/// Parses `systemctl show` into the unit and the names of its parts.
+fn parse_unit(output: &str) -> Option<(Unit, Vec<String>)> {
+    let property = |name: &str| {
+        output
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
+    };
+    let state = match property("ActiveState")? {
+        "inactive" => UnitActivity::Inactive,
+        "failed" => UnitActivity::Failed,
+        _ => UnitActivity::Running,
+    };
+    let name = property("Id")?.to_owned();
+    let parts = property("ConsistsOf").unwrap_or_default();
+    // systemctl quotes names that contain a backslash.
+    let unquote = |part: &str| part.trim_matches('"').replace("\\\\", "\\");
+    let parts = parts.split_whitespace().map(unquote).collect();
+    Some((Unit { name, state }, parts))
+}
+
+fn command(command: Vec<OsString>) -> Plan {
+    Plan {
+        command,
+        folder: "/".into(),
+        ..Plan::default()
+    }
+}
+
+/// Runs `plan` and returns its output if it exits with 0 within `limit`.
+fn capture(plan: &Plan, limit: Duration) -> Result<String, String> {
+    let ran = plan.run(None, limit)?;
+    match ran.ended {
+        Some(end) if end.well() => Ok(ran.output),
+        Some(end) => {
+            let output = shortened(&ran.output, limits::SHOWN);
+            Err(format!("{} {end}: {output}", plan.name()))
+        }
+        None => Err(format!("{} timed out after {limit:?}", plan.name())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn probe_output_is_parsed() {
+        let (units, instances) = parse_probe("unit a.service\nnoise here\nrunning 12 13\nrunning");
+        assert_eq!(units, ["a.service"]);
+        assert_eq!(instances, ["12 13", "reported by the probe"]);
+    }
+
+    #[test]
+    fn a_unit_in_transition_counts_as_running() {
+        let output = "Id=pg.service\nConsistsOf=pg@1.service pg@2.service\nActiveState=activating";
+        let (unit, parts) = parse_unit(output).unwrap();
+        assert_eq!(unit.state, UnitActivity::Running);
+        assert_eq!(parts, ["pg@1.service", "pg@2.service"]);
+        assert_eq!(parse_unit("Id=pg.service"), None);
+    }
+}

@@ -1,0 +1,250 @@
+//! systemd drop-ins that refuse to start a module's services on a node that is not its primary.
+//!
+//! The condition is that the replicated directories are mounted by an engine. It is read from the
+//! mount table, so it holds at boot and while the daemon is stopped (ADR 65).
+
+use super::limits;
+use super::process::Plan;
+use super::systemd::Systemd;
+use fsrepl::node::mounts::FUSE_KIND;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+const UNIT_DIRECTORY: &str = "/etc/systemd/system";
+/// A drop-in is named `PREFIX`, module name, `SUFFIX`. `packaging/after-removal` relies on this.
+const PREFIX: &str = "understudy-guard-";
+const SUFFIX: &str = ".conf";
+
+/// Returns true if a node with these directories is the machine's only node.
+///
+/// Nodes with other directories may share the machine, and with it systemd, the process table and
+/// a container engine.
+pub fn is_system_node(config: &Path, state: &Path, run: &Path) -> bool {
+    config == Path::new("/etc/understudy")
+        && state == Path::new("/var/lib/understudy")
+        && run == Path::new("/run/understudy")
+}
+
+/// The drop-ins of all modules on this machine.
+#[derive(Clone, Debug)]
+pub struct DropIns {
+    directory: PathBuf,
+    systemd: Systemd,
+}
+
+impl DropIns {
+    /// Returns `None` unless this is the system node and systemd is its init process.
+    pub fn of_node(config: &Path, state: &Path, run: &Path) -> Option<DropIns> {
+        // A PID namespace may see the /run and /etc of a systemd that does not manage it.
+        let is_init = || fs::read("/proc/1/comm").is_ok_and(|name| name == b"systemd\n");
+        let systemd = Systemd::detect().filter(|_| is_system_node(config, state, run) && is_init());
+        Some(DropIns {
+            directory: UNIT_DIRECTORY.into(),
+            systemd: systemd?,
+        })
+    }
+
+    /// Makes the services among `units` the guarded units of `module`. Sockets and timers need no
+    /// drop-in, because they only start a service.
+    ///
+    /// Returns true if a file changed, in which case [`DropIns::reload`] must follow.
+    ///
+    /// # Errors
+    /// A drop-in could not be written or removed.
+    pub fn install(
+        &self,
+        module: &str,
+        units: &[&str],
+        directories: &[PathBuf],
+    ) -> io::Result<bool> {
+        let name = format!("{PREFIX}{module}{SUFFIX}");
+        let wanted: Vec<PathBuf> = units
+            .iter()
+            .filter(|unit| unit.ends_with(".service") && !unit.contains('/'))
+            .map(|unit| self.directory.join(format!("{unit}.d")).join(&name))
+            .collect();
+        let mut changed = false;
+        for path in &wanted {
+            let text = render(module, path, directories);
+            if fs::read_to_string(path).ok().as_ref() != Some(&text) {
+                write_durably(path, &text)?;
+                changed = true;
+            }
+        }
+        for (owner, path) in self.list()? {
+            if owner == module && !wanted.contains(&path) {
+                remove_drop_in(&path)?;
+                changed = true;
+            }
+        }
+        Ok(changed)
+    }
+
+    /// Removes the drop-ins of the modules for which `is_selected` returns true. The services can
+    /// be started at once, because the condition passes when its file is missing.
+    ///
+    /// # Errors
+    /// A drop-in could not be removed.
+    pub fn remove(&self, is_selected: impl Fn(&str) -> bool) -> io::Result<()> {
+        let mut selected = self.list()?;
+        selected.retain(|(module, _)| is_selected(module));
+        for (_, path) in &selected {
+            remove_drop_in(path)?;
+        }
+        if !selected.is_empty()
+            && let Err(err) = self.reload()
+        {
+            tracing::warn!(err, "failed to reload systemd after removing a drop-in");
+        }
+        Ok(())
+    }
+
+    /// Makes systemd read the changed drop-ins. Running services are not affected.
+    ///
+    /// # Errors
+    /// `systemctl` failed or timed out.
+    pub fn reload(&self) -> Result<(), String> {
+        let plan = Plan {
+            command: vec![
+                self.systemd.systemctl.clone().into(),
+                "daemon-reload".into(),
+            ],
+            folder: "/".into(),
+            ..Plan::default()
+        };
+        plan.must("systemctl daemon-reload", limits::UNIT_ANSWER)
+    }
+
+    /// Returns the module name and path of every drop-in.
+    fn list(&self) -> io::Result<Vec<(String, PathBuf)>> {
+        let mut found = Vec::new();
+        for unit in fs::read_dir(&self.directory)? {
+            let unit = unit?.path();
+            if unit.extension().is_none_or(|extension| extension != "d") {
+                continue;
+            }
+            // Another module may remove the directory concurrently.
+            for file in fs::read_dir(unit).into_iter().flatten().flatten() {
+                let name = file.file_name();
+                let module = name
+                    .to_str()
+                    .and_then(|name| name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX));
+                found.extend(module.map(|module| (module.to_owned(), file.path())));
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// Returns the drop-in that is stored at `path`. It is the same on both nodes.
+///
+/// A condition that merely fails either makes `systemctl start` report success (exit codes up to
+/// 254) or triggers `Restart=`, whose messages then hide the explanation (255). Cancelling the start
+/// job avoids both.
+fn render(module: &str, path: &Path, directories: &[PathBuf]) -> String {
+    let arguments: Vec<String> = std::iter::once(path)
+        .chain(directories.iter().map(PathBuf::as_path))
+        .map(quote)
+        .collect();
+    let arguments = arguments.join(" ");
+    format!(
+        r#"# Generated by understudy; changes are overwritten.
+# This service may start only on the primary of module {module}, where its replicated
+# directories are mounted. To lift this: understudy stop {module} && understudy unguard {module}
+[Service]
+ExecCondition=+/bin/sh -c 'PATH=/usr/sbin:/usr/bin:/sbin:/bin; \
+    [ -e "$$1" ] || exit 0; shift; \
+    for directory; do \
+        findmnt --task 1 --types {FUSE_KIND} --mountpoint "$$directory" > /dev/null; \
+        [ $$? = 1 ] || continue; \
+        echo "understudy: start refused: this node is not the primary of module {module}."; \
+        echo "On a secondary, the service would serve stale data from $$directory."; \
+        echo "See: understudy status {module}. To restart it: understudy restart {module}"; \
+        trap "" TERM; systemctl --no-block stop -- "$$0"; exit 1; \
+    done' %n {arguments}
+"#
+    )
+}
+
+/// Quotes a path as one argument of a systemd command line.
+fn quote(path: &Path) -> String {
+    let mut quoted = String::from('"');
+    for c in path.to_string_lossy().chars() {
+        match c {
+            '%' | '$' => quoted.extend([c, c]),
+            '"' | '\\' => quoted.extend(['\\', c]),
+            c if c.is_ascii_control() => quoted.push_str(&format!("\\x{:02x}", u32::from(c))),
+            c => quoted.push(c),
+        }
+    }
+    quoted + "\""
+}
+
+/// Replaces the file atomically. It must survive a power cut to protect the next boot.
+fn write_durably(path: &Path, text: &str) -> io::Result<()> {
+    let temporary = path.with_extension("new");
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    let mut file = File::create(&temporary)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    fs::rename(temporary, path)?;
+    let mut parents = path.ancestors().skip(1).take(2);
+    parents.try_for_each(|directory| File::open(directory)?.sync_all())
+}
+
+fn remove_drop_in(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(err) if err.kind() != io::ErrorKind::NotFound => return Err(err),
+        _ => {}
+    }
+    // This fails, as intended, if the unit has other drop-ins.
+    let _ = path.parent().map(fs::remove_dir);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_default_directories_belong_to_the_system_node() {
+        let defaults = ["/etc/understudy", "/var/lib/understudy", "/run/understudy"].map(Path::new);
+        assert!(is_system_node(defaults[0], defaults[1], defaults[2]));
+        for changed in 0..3 {
+            let mut paths = defaults;
+            paths[changed] = Path::new("/srv/node1");
+            assert!(!is_system_node(paths[0], paths[1], paths[2]));
+        }
+    }
+
+    #[test]
+    fn paths_are_quoted_for_systemd() {
+        let quoted = quote(Path::new("/a b/100%/$x/\"\\\n"));
+        assert_eq!(quoted, r#""/a b/100%%/$$x/\"\\\x0a""#);
+    }
+
+    #[test]
+    fn drop_ins_follow_the_units_of_their_module() {
+        let root = tempfile::tempdir().unwrap();
+        let drop_ins = DropIns {
+            directory: root.path().into(),
+            systemd: Systemd {
+                systemctl: "true".into(),
+                systemd_run: "false".into(),
+                busctl: "false".into(),
+            },
+        };
+        let install = |module: &str, units: &[&str]| {
+            drop_ins.install(module, units, &["/srv".into()]).unwrap()
+        };
+        assert!(install("db", &["a.service", "a.socket"]));
+        assert!(!install("db", &["a.service"]));
+        assert!(install("db-2", &["b.service"]));
+        assert!(install("db", &["b.service"]));
+        assert!(!root.path().join("a.service.d").exists());
+        drop_ins.remove(|module| module == "db").unwrap();
+        let remaining = root.path().join("b.service.d/understudy-guard-db-2.conf");
+        assert_eq!(drop_ins.list().unwrap(), [("db-2".to_owned(), remaining)]);
+    }
+}
