@@ -8,6 +8,8 @@
 mod apt;
 #[path = "systemd/coming_from.rs"]
 mod coming_from;
+#[path = "systemd/stale_redis.rs"]
+mod stale_redis;
 
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -56,6 +58,13 @@ fn console_takes_over_a_running_postgresql() {
 fn migrates_from_a_unit_keepalived_and_pacemaker() {
     if SLOW.should_run() {
         run_with_image("systemd-coming-from", "pacemaker", coming_from::story);
+    }
+}
+
+#[test]
+fn redis_started_on_the_secondary_never_serves_stale_data() {
+    if SLOW.should_run() {
+        run_with_image("systemd-stale-redis", "redis", stale_redis::story);
     }
 }
 

@@ -35,6 +35,7 @@ mod samba;
 mod scripted_address;
 mod secondary_killed;
 mod several_directories;
+mod stale_instance;
 mod stories;
 mod strangers;
 mod swap;

@@ -71,8 +71,10 @@ fn a_podman_container_lives_and_dies() {
             .saying("is ready")
             .silent_about("WARNING");
         rig.call("check-container").must();
+        rig.assert_probe_finds(true);
         rig.call("start").must().saying("running already");
         rig.call("stop").must();
+        rig.assert_probe_finds(false);
         rig.must_not_run("sleep");
         rig.call("stop").must().saying("there is no container");
         rig.call("start").must();

@@ -72,10 +72,12 @@ fn starts_is_checked_is_forced_recovers_and_stops() {
             .saying("Firebird is ready")
             .silent_about("WARNING");
         rig.call("check-sql").must();
+        rig.assert_probe_finds(true);
         rig.call("start").must().saying("running already");
         assert_eq!(sql(&rig, "SELECT n FROM t"), "7");
         sql(&rig, "INSERT INTO t VALUES (8); COMMIT");
         rig.force().must();
+        rig.assert_probe_finds(false);
         rig.must_not_run("firebird");
         rig.call("start").must();
         assert_eq!(sql(&rig, "SELECT MAX(n) FROM t"), "8");

@@ -129,6 +129,7 @@ fn a_unit_is_disabled_started_stopped_and_killed() {
             .saying("disabled thing.service")
             .saying("to undo: systemctl enable thing.service");
         rig.must_run("sleep");
+        rig.assert_probe_finds(true).saying("unit thing.service");
         rig.call("check-running").must();
         rig.call("start")
             .must()
@@ -136,6 +137,7 @@ fn a_unit_is_disabled_started_stopped_and_killed() {
             .silent_about("disabled");
         rig.call("stop").must();
         rig.must_not_run("sleep");
+        rig.assert_probe_finds(false).saying("unit thing.service");
         rig.call("start").must();
         rig.calls();
         rig.force().must();

@@ -80,9 +80,11 @@ fn a_guest_lives_and_dies() {
             .silent_about("WARNING");
         wait_boots(&image, 1);
         rig.call("check-guest").must();
+        rig.assert_probe_finds(true);
         rig.call("start").must().saying("running already");
         // The power button: the guest switches itself off.
         rig.call("stop").must().saying("guest tiny is off now");
+        rig.assert_probe_finds(false);
         rig.must_not_run("qemu-system-x86");
         rig.call("start").must();
         wait_boots(&image, 2);

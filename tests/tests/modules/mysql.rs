@@ -92,9 +92,11 @@ test_both_flavors!(
 fn recovers_after_forced_stop(database: Database<'_>) {
     let (rig, process) = (&database.rig, database.flavor.process());
     rig.call("check-sql").must_fail();
+    rig.assert_probe_finds(false);
     database.start().saying("is ready").silent_about("WARNING");
     rig.must_run(process);
     rig.call("check-sql").must();
+    rig.assert_probe_finds(true);
     database.start().saying("running already");
     database.sql("CREATE TABLE work.t (n INT) ENGINE=InnoDB; INSERT INTO work.t VALUES (7)");
     rig.force().must().saying("has stopped");

@@ -123,11 +123,13 @@ fn starts_is_checked_is_forced_recovers_and_stops() {
         said.saying("hint: recovery_prefetch = try")
             .saying("hint: max_wal_size = 1024MB");
         rig.call("check-sql").must();
+        rig.assert_probe_finds(true);
         rig.call("start").must().saying("running already");
         database.configure("recovery_prefetch = off\nmax_wal_size = 256MB\n");
         database.sql("CREATE TABLE t (n INT)");
         database.sql("INSERT INTO t VALUES (7)");
         rig.force().must().saying("has stopped");
+        rig.assert_probe_finds(false);
         rig.must_not_run("postgres");
         assert!(
             database.control().contains("in production"),

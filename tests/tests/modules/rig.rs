@@ -108,6 +108,15 @@ impl<'a> Rig<'a> {
         self.call_with("stop", &["UNDERSTUDY_FORCE=1"])
     }
 
+    /// Asserts whether the `probe` script reports a running instance.
+    #[track_caller]
+    pub fn assert_probe_finds(&self, expected: bool) -> Said {
+        let said = self.call("probe").must();
+        let found = said.text.lines().any(|line| line.starts_with("running "));
+        assert_eq!(found, expected, "{}", said.text);
+        said
+    }
+
     fn call_with(&self, script: &str, more: &[&str]) -> Said {
         let mut command = self.host.command("env");
         command.arg(format!(

@@ -463,8 +463,10 @@ fn nfs() {
         rig.call("check-server")
             .must_fail()
             .saying("not exported any more");
+        rig.assert_probe_finds(true);
         rig.call("start").must().saying("running already");
         rig.call("stop").must().saying("has stopped");
+        rig.assert_probe_finds(false);
         rig.must_not_run("sleep");
         rig.must_not_run("tail");
         rig.call("stop").must().saying("does not run");

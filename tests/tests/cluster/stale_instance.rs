@@ -1,0 +1,126 @@
+//! An instance of the application is started by hand on the secondary and caches the data. After a
+//! swap, the node must serve the current data from a new instance.
+
+use crate::{LIMIT, WORK};
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::sync::Arc;
+use tests::cluster::{MODULE, PORT, Setup, Site};
+use tests::engine::wait_for;
+use tests::hosts::Host;
+use tests::lab::{Lab, hand, scenario};
+
+/// Reads its data once and keeps no file open. `/run/served` stands for its responses, and
+/// `/run/saved` for the state that it would save in a clean shutdown.
+const CACHE: &str = r#"#!/bin/sh
+trap 'touch /run/saved; exit' TERM
+cat "$1/value" > /run/served
+while :; do sleep 0.1; done
+"#;
+
+const PROBE: &str = "probe = \"probe\"";
+const PRIVATE_LOG: (&str, &str) = ("APP_USER =", "APP_LOG = \"/run/app/log\"\nAPP_USER =");
+
+#[test]
+fn an_instance_reported_by_the_probe_is_replaced() {
+    swap_to_stale_instance("c-stale-probe", &[]);
+}
+
+#[test]
+fn without_a_probe_an_instance_is_found_by_its_checks() {
+    let check = "[[check]]\nkind = \"process\"\nprocess = \"stale-cache\"\n\n[variables]";
+    swap_to_stale_instance(
+        "c-stale-checks",
+        &[(PROBE, ""), ("\n[variables]", &format!("\n{check}"))],
+    );
+}
+
+fn swap_to_stale_instance(name: &str, edits: &[(&str, &str)]) {
+    let edits: Vec<(String, String)> = edits
+        .iter()
+        .map(|&(old, new)| (old.to_owned(), new.to_owned()))
+        .collect();
+    scenario(name, LIMIT, move |lab| {
+        let (data, program) = (lab.dir.join("data"), lab.dir.join("stale-cache"));
+        fs::write(&program, CACHE).expect("write the application");
+        fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).expect("chmod it");
+        let command = format!("{} {}", program.display(), data.display());
+        let mut site = site_with_private_run(lab, &data);
+        fs::write(site.nodes[0].seen().join("value"), "old").expect("write the data");
+        let mut edits: Vec<(&str, &str)> = edits.iter().map(|(a, b)| (&**a, &**b)).collect();
+        edits.push(PRIVATE_LOG);
+        let settings = [
+            format!("directory={}", data.display()),
+            format!("command={command}"),
+        ];
+        site.make_edited("mirror", &settings, &edits);
+
+        let [primary, secondary] = &site.nodes;
+        let host = &secondary.host;
+        host.run([
+            "env".to_owned(),
+            format!("UNDERSTUDY_MODULE={MODULE}"),
+            format!("APP_COMMAND={command}"),
+            "APP_LOG=/run/app/log".to_owned(),
+            format!("{}/config/modules/{MODULE}/start", host.dir.display()),
+        ]);
+        wait_served(host, "old");
+        fs::write(primary.seen().join("value"), "new").expect("change the data");
+
+        primary.operate(["swap", MODULE]);
+        site.wait_roles(1);
+        wait_served(host, "new");
+        assert!(
+            !host.view(Path::new("/run/saved")).exists(),
+            "the stale instance was allowed to save its state"
+        );
+        assert!(secondary.codes().contains(&"stale_instance".to_owned()));
+        assert!(!primary.codes().contains(&"stale_instance".to_owned()));
+    });
+}
+
+/// The stop script cannot stop a server that was started by hand, so that node must not serve.
+#[test]
+fn an_instance_that_cannot_be_stopped_prevents_the_promotion() {
+    scenario("c-stale-port", LIMIT, |lab| {
+        let data = lab.dir.join("data");
+        let mut site = site_with_private_run(lab, &data);
+        let server = |directory: &Path| {
+            let (hand, directory) = (hand(), directory.display());
+            format!("{} till 0.0.0.0:{PORT} {directory}", hand.display())
+        };
+        let settings = [
+            format!("directory={}", data.display()),
+            format!("command={}", server(&data)),
+            format!("port={PORT}"),
+        ];
+        site.make_edited("mirror", &settings, &[PRIVATE_LOG]);
+        let [primary, secondary] = &site.nodes;
+        let by_hand = format!(
+            "mkdir /run/old; UNDERSTUDY_NODE=b setsid -f {} > /dev/null 2>&1
+            until ss -ltn | grep -q :{PORT}; do sleep 0.1; done",
+            server(Path::new("/run/old"))
+        );
+        secondary.host.run(["sh", "-c", &by_hand]);
+
+        primary.operate(["swap", MODULE, "--no-wait"]);
+        let cause = format!("a process that listens on port {PORT}) and could not be stopped");
+        let is_logged = || secondary.operate(["log", MODULE]).contains(&cause);
+        assert!(wait_for(WORK, || is_logged().then_some(())).is_some());
+        let codes = secondary.codes();
+        assert!(!codes.contains(&"starting_application".to_owned()));
+    });
+}
+
+/// The scripts keep their PID files in `/run`, so each node needs its own.
+fn site_with_private_run(lab: &Arc<Lab>, data: &Path) -> Site {
+    let on_boot = |host: &Host| drop(host.run(["mount", "-t", "tmpfs", "tmpfs", "/run"]));
+    Site::for_template(lab, Setup::default(), vec![data.into()], Box::new(on_boot))
+}
+
+fn wait_served(host: &Host, expected: &str) {
+    let served = || fs::read_to_string(host.view(Path::new("/run/served"))).unwrap_or_default();
+    let found = wait_for(WORK, || (served() == expected).then_some(()));
+    assert!(found.is_some(), "serves `{}`, not `{expected}`", served());
+}
