@@ -115,7 +115,7 @@ pub enum Command {
     Shutdown(ShutdownArgs),
     /// Collect what a helper needs to see, without anything secret
     Support(SupportArgs),
-    /// Flush all writes to the disks of both nodes, or of the primary if no secondary is in sync
+    /// Flush all writes, including memory-mapped ones, to the disks of both nodes, or of the primary if no secondary is in sync
     Sync(SyncArgs),
     /// Bring the other server up to date now, or say what that would take
     Resync(ResyncArgs),

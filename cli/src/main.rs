@@ -16,6 +16,9 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     fsrepl::panics::end_the_process();
+    if let Some(code) = fsrepl::node::writeback::helper::run_if_requested() {
+        return code;
+    }
     let ended = match args::Cli::try_parse() {
         Ok(cli) => {
             stream::start();

@@ -264,6 +264,15 @@ pub const CHECKPOINT_NUMBERS: Duration = Duration::from_millis(500);
 pub const CHECKPOINT_PATIENCE: Duration = Duration::from_secs(60);
 /// How long `sync` waits for the secondary's disk.
 pub const SYNC_PATIENCE: Duration = Duration::from_secs(300);
+/// Interval at which the dirty pages of shared mappings are written back.
+pub const WRITEBACK_INTERVAL: Duration = Duration::from_secs(1);
+/// Shortest and longest delay before the periodic writeback helper is restarted.
+pub const WRITEBACK_RESTART_BACKOFF: (Duration, Duration) =
+    (Duration::from_millis(100), Duration::from_secs(60));
+/// Longest error message that is read from a writeback helper.
+pub const WRITEBACK_ERROR_BYTES: u64 = 1024;
+/// How long a forced unmount waits for the writeback of mappings that are still in use.
+pub const FORCED_WRITEBACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Paths that a look for changes underneath names.
 pub const UNDERNEATH_PATHS: usize = 20;
 /// Objects that an estimate counts.

@@ -480,6 +480,21 @@ pub fn start_writeback(fd: impl AsFd, length: u64) -> Sys<()> {
     .map(drop)
 }
 
+/// Writes back all dirty pages of a file and waits for them, without flushing the disk's cache.
+pub fn write_and_wait(fd: impl AsFd) -> Sys<()> {
+    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
+        | libc::SYNC_FILE_RANGE_WRITE
+        | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    // SAFETY: touches no memory.
+    check(unsafe { libc::sync_file_range(fd.as_fd().as_raw_fd(), 0, 0, flags) }).map(drop)
+}
+
+/// Closes `fd` and returns the error that dropping it would discard.
+pub fn close(fd: OwnedFd) -> Sys<()> {
+    // SAFETY: the descriptor is owned and is not used again; Linux releases it even on an error.
+    check(unsafe { libc::close(rustix::fd::IntoRawFd::into_raw_fd(fd)) }).map(drop)
+}
+
 /// What [`mount_attributes`] makes of a mount.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MountAttributes {

@@ -601,9 +601,13 @@ fn with_open_pages(node: &Node, daemon: u32, time: Duration) -> Result<Readings>
     ]))
 }
 
-/// The daemon and the engines of a node.
+/// The daemon of a node, its engines and their writeback helpers.
 fn ours(node: &Node) -> Vec<u32> {
-    let ours = |line: &str| line.contains(" daemon ") || line.contains(" engine ");
+    let ours = |line: &str| {
+        [" daemon ", " engine ", " writeback periodic"]
+            .iter()
+            .any(|command| line.contains(command))
+    };
     node.host
         .processes()
         .into_iter()

@@ -77,6 +77,8 @@ pub struct Volume {
     pub cursors: Cursors,
     /// What the secondary may not have, while a resync runs.
     pub ongoing: Ongoing,
+    /// The first failed writeback of a mapping that `understudy sync` has not reported yet.
+    pub writeback_error: Mutex<Option<(ObjectId, Errno)>>,
 }
 
 /// The marks of one operation, made before the system call and kept until it has its number.
@@ -144,6 +146,7 @@ impl Volume {
             arrivals,
             cursors,
             ongoing,
+            writeback_error: Mutex::default(),
         }
     }
 

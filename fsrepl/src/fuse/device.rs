@@ -488,10 +488,14 @@ impl Filesystem for Device {
         let at = transfer(ino, offset, flags);
         // The kernel names an owner only where it goes around its cache; O_DIRECT alone may have fallen back to it.
         let is_direct = at.direct && owner.is_some();
-        // After a failed writeback, the pages are the only copy of the mapping's data.
         let is_writeback = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let writeback = is_writeback.then(|| self.bridge.clone());
         let (invalidator, requested) = (self.invalidator.clone(), data.len() as u32);
         let done = move |result| {
+            if let Some(bridge) = writeback {
+                // The pages are not dropped: after a failure, they are the only copy of the data.
+                return end_write(reply)(bridge.complete_writeback(at.id, requested, result));
+            }
             let pages = Pages {
                 id: at.id,
                 offset,
@@ -501,7 +505,7 @@ impl Filesystem for Device {
                 return invalidator.before_reply(pages, move || end_write(reply)(result));
             }
             end_write(reply)(result);
-            if result != Ok(requested) && !is_writeback {
+            if result != Ok(requested) {
                 invalidator.after_reply(pages);
             }
         };

@@ -148,6 +148,7 @@ impl Bridge {
         if self.misaligned(at, into.len()) {
             Err(Errno::INVAL)
         } else {
+            self.volume.objects.table.mark_cached(at.id);
             self.volume.read(at.id, at.offset, into)
         }
     }
@@ -172,7 +173,24 @@ impl Bridge {
             return done(Err(Errno::INVAL));
         }
         crate::faults::point("write");
+        self.volume.objects.table.mark_cached(at.id);
         self.volume.write(who, at.id, at.offset, data, kills, done);
+    }
+
+    /// Returns the reply to a writeback of `requested` bytes, and records a failure for `sync`.
+    fn complete_writeback(&self, id: ObjectId, requested: u32, result: Sys<u32>) -> Sys<u32> {
+        let err = match result {
+            Ok(written) if written == requested => return result,
+            // The kernel ignores the length in this reply, so a short write must be an error.
+            Ok(_) => Errno::NOSPC,
+            Err(err) => err,
+        };
+        let mut unreported = self.volume.writeback_error.lock();
+        if unreported.is_none() {
+            *unreported = Some((id, err));
+            tracing::error!(%id, %err, "failed to store modified pages of a memory-mapped file");
+        }
+        Err(err)
     }
 
     /// As [`Volume::readdir`]. The kernel counts what it is given attributes of.

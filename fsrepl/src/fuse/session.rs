@@ -14,6 +14,7 @@ use rustix::mount::{
     fsopen,
 };
 use std::ffi::CString;
+use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -24,6 +25,8 @@ use std::time::{Duration, Instant};
 pub struct Mounted {
     dir: PathBuf,
     device: String,
+    /// The connection's directory in `fusectl`.
+    control: Sys<OwnedFd>,
     abort: Sys<OwnedFd>,
     serving: Option<JoinHandle<io::Result<()>>>,
 }
@@ -53,7 +56,8 @@ fn serve(bridge: Arc<Bridge>, connection: OwnedFd, dir: &Path) -> io::Result<Mou
     // Nobody is asked, who could not answer yet.
     let top = statx(CWD, dir, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE)?;
     let device = format!("{}:{}", top.stx_dev_major, top.stx_dev_minor);
-    let abort = abort_switch(top.stx_dev_minor);
+    let control = control_directory(top.stx_dev_minor);
+    let abort = open_control(&control, "abort", OFlags::WRONLY);
     sys::map_large_allocations();
     let mut config = Config::default();
     config.n_threads = Some(threads());
@@ -70,6 +74,7 @@ fn serve(bridge: Arc<Bridge>, connection: OwnedFd, dir: &Path) -> io::Result<Mou
     Ok(Mounted {
         dir: dir.to_path_buf(),
         device,
+        control,
         abort,
         serving: Some(serving),
     })
@@ -131,9 +136,9 @@ fn attach(dir: &Path, flags: MountFlags, context: &str) -> io::Result<OwnedFd> {
     Ok(device)
 }
 
-/// What ends the connection with this number when it is written to. Opened while the mount is there: afterwards the number goes to
-/// the next file system that anybody mounts.
-fn abort_switch(minor: u32) -> Sys<OwnedFd> {
+/// Opens the `fusectl` directory of the connection with this number. The mount must still exist,
+/// because the number is reused afterwards.
+fn control_directory(minor: u32) -> Sys<OwnedFd> {
     let context = fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(context.as_fd())?;
     let control = fsmount(
@@ -143,10 +148,15 @@ fn abort_switch(minor: u32) -> Sys<OwnedFd> {
     )?;
     openat(
         &control,
-        format!("{minor}/abort"),
-        OFlags::WRONLY | OFlags::CLOEXEC,
+        minor.to_string(),
+        OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
         Mode::empty(),
     )
+}
+
+fn open_control(directory: &Sys<OwnedFd>, name: &str, access: OFlags) -> Sys<OwnedFd> {
+    let directory = directory.as_ref().map_err(|err| *err)?;
+    openat(directory, name, access | OFlags::CLOEXEC, Mode::empty())
 }
 
 impl Mounted {
@@ -188,6 +198,24 @@ impl Mounted {
             std::thread::sleep(Duration::from_millis(2));
         }
         true
+    }
+
+    /// Waits until the kernel has no queued or unanswered request, for at most `timeout`. Returns
+    /// false if requests remain. This sends no request, so it cannot deadlock.
+    pub fn drain(&self, timeout: Duration) -> io::Result<bool> {
+        let deadline = Instant::now() + timeout;
+        while !self.is_over() {
+            // The kernel samples the counter once for each open file.
+            let waiting = open_control(&self.control, "waiting", OFlags::RDONLY)?;
+            if matches!(io::read_to_string(File::from(waiting))?.trim(), "0" | "") {
+                break;
+            }
+            if Instant::now() >= deadline {
+                return Ok(false);
+            }
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        Ok(true)
     }
 
     /// Ends the connection in the kernel: copies of the mount in other mount namespaces would keep it

@@ -321,6 +321,8 @@ fn sync(shared: &Arc<Shared>) -> Result<Synced, Failure> {
             "see the engine's log",
         )
     };
+    // First, so that the flush below covers these writes. That flush is useful even if they fail.
+    let written_back = shared.writeback.flush(crate::limits::SYNC_PATIENCE);
     shared.volume.objects.write_old_times(0);
     let (sender, answered) = bounded(1);
     let both = shared.primary.mode() == Mode::Mirror;
@@ -331,7 +333,7 @@ fn sync(shared: &Arc<Shared>) -> Result<Synced, Failure> {
     );
     shared.flush().map_err(|why| failed(why.to_string()))?;
     match answered.recv_timeout(crate::limits::SYNC_PATIENCE) {
-        Ok(Ok(())) => Ok(Synced {
+        Ok(Ok(())) => written_back.map(|()| Synced {
             schema: SCHEMA,
             nodes: if both && shared.primary.mode() == Mode::Mirror {
                 2

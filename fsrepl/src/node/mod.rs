@@ -29,6 +29,7 @@ mod supervise;
 pub mod underneath;
 mod verify;
 mod verify_job;
+pub mod writeback;
 
 use crate::faults;
 pub use crate::identity;

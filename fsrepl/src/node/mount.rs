@@ -2,13 +2,16 @@
 
 use super::identity::hidden_directory;
 use super::mounts::{self, FUSE_KIND, Mount};
-use super::options::MountOptions;
+use super::options::{MountOptions, Outcome};
 use super::private::PrivateTree;
 use super::stop::{StopSignal, Wake};
+use super::writeback::Writeback;
 use super::{holders, privilege};
 use crate::apply::{Exclude, Volume};
 use crate::fuse::Mounted;
-use crate::limits::{COPIES_PATIENCE, LEAVE_LOOK, STALE_MOUNTS, STALE_PROBE};
+use crate::limits::{
+    COPIES_PATIENCE, FORCED_WRITEBACK_TIMEOUT, LEAVE_LOOK, LEAVE_TIMEOUT, STALE_MOUNTS, STALE_PROBE,
+};
 use crate::objects::Objects;
 use crate::report::{EngineEvent, Failure, FailureKind, Reporter};
 use rustix::fd::OwnedFd;
@@ -82,6 +85,7 @@ pub(super) fn volume(
 /// others have taken off.
 pub(super) fn unmount(
     mounted: &mut Mounted,
+    writeback: &Writeback,
     dir: &Path,
     lost: &[u64],
     stop: &StopSignal,
@@ -94,7 +98,7 @@ pub(super) fn unmount(
     let mut pause = LEAVE_LOOK.0;
     let users = loop {
         if !is_there() {
-            break end_copies(mounted, dir, lost, stop, report)?;
+            break end_copies(mounted, writeback, dir, lost, stop, report)?;
         }
         match mounted.unmount(false) {
             Ok(()) => continue,
@@ -121,11 +125,12 @@ pub(super) fn unmount(
             if is_there() {
                 mounted.unmount(true).map_err(|why| failed(dir, why))?;
             }
-            mounted.abort().map_err(|why| failed(dir, why))?;
+            cut_off(mounted, writeback, dir, report)?;
             break Some(users);
         }
         pause = (pause * 2).min(LEAVE_LOOK.1);
     };
+    writeback.stop();
     mounted.join().map_err(|why| failed(dir, why))?;
     Ok(users.map(|users| {
         let why = format!("it was in use by {}", holders::describe(&users));
@@ -142,20 +147,34 @@ pub(super) fn unmount(
 /// when they were made: those nobody uses must not keep the engine from ending. Some: these were cut off.
 fn end_copies(
     mounted: &mut Mounted,
+    writeback: &Writeback,
     dir: &Path,
     lost: &[u64],
     stop: &StopSignal,
     report: &Reporter,
 ) -> Result<Option<Vec<holders::Holder>>, Failure> {
     let mut told = false;
-    while !mounted.is_over_within(COPIES_PATIENCE) {
+    while !mounted.is_over() {
         let mut users = holders::users_of(mounted.device(), dir);
         users.extend(holders::users_of_mounts(mounted.device(), lost));
         if users.is_empty() {
-            tracing::info!(
-                "copies of the mount in other mount namespaces are ended: nobody uses them"
-            );
-            mounted.abort().map_err(|why| failed(dir, why))?;
+            // Before Linux 6.16, unmapping a file only queues its dirty pages, and the end of the
+            // connection discards the queue. `writeback` has kept the connection open until now.
+            let drained = mounted.drain(LEAVE_TIMEOUT).unwrap_or_else(|err| {
+                tracing::warn!(%err, "cannot check for pending writes of memory-mapped files");
+                true
+            });
+            if !drained {
+                cut_off(mounted, writeback, dir, report)?;
+                return Ok(Some(users));
+            }
+            writeback.stop();
+            if !mounted.is_over_within(COPIES_PATIENCE) {
+                tracing::info!(
+                    "copies of the mount in other mount namespaces are ended: nobody uses them"
+                );
+                mounted.abort().map_err(|why| failed(dir, why))?;
+            }
             return Ok(None);
         }
         if !told {
@@ -168,11 +187,20 @@ fn end_copies(
             told = true;
         }
         if let Some(Wake::Terminate) = stop.wait(COPIES_PATIENCE) {
-            mounted.abort().map_err(|why| failed(dir, why))?;
+            cut_off(mounted, writeback, dir, report)?;
             return Ok(Some(users));
         }
     }
     Ok(None)
+}
+
+/// Aborts a connection that is still in use, after a bounded attempt to save its dirty pages.
+fn cut_off(mounted: &Mounted, writeback: &Writeback, dir: &Path, report: &Reporter) -> Outcome {
+    if let Err(failure) = writeback.flush(FORCED_WRITEBACK_TIMEOUT) {
+        report(EngineEvent::Notice(failure.to_string()));
+    }
+    writeback.stop();
+    mounted.abort().map_err(|err| failed(dir, err))
 }
 
 pub(super) fn open_hidden(tree: &PrivateTree) -> Result<OwnedFd, Failure> {

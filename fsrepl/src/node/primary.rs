@@ -10,6 +10,7 @@ use super::registry::Registry;
 use super::status::StatusCell;
 use super::stop::{StopSignal, Wake};
 use super::supervise::{self, First, Shared};
+use super::writeback::Writeback;
 use super::{answers, control, privilege, underneath};
 use crate::activity_log::{self, ActivityLog};
 use crate::apply::ReplicationSink;
@@ -58,7 +59,14 @@ fn passthrough(
             .objects
             .write_old_times(LAZY_TIMES.as_millis() as u64);
     }
-    let cut = unmount(&mut mounted, tree.path(), &[], stop, report)?;
+    let cut = unmount(
+        &mut mounted,
+        &Writeback::default(),
+        tree.path(),
+        &[],
+        stop,
+        report,
+    )?;
     volume.objects.write_old_times(0);
     cut.map_or(Ok(()), Err)
 }
@@ -150,6 +158,7 @@ fn replicate(
         retry: Default::default(),
         bulk: Mutex::default(),
         verify: Default::default(),
+        writeback: Writeback::default(),
     });
     match &options.clustered {
         // One write changes the state and the generation: an outdated or inconsistent copy is never
@@ -339,7 +348,14 @@ fn serve(
         );
     }
     let lost = over.let_go();
-    let unmounted = unmount(&mut mounted, tree.path(), &lost, stop, report);
+    let unmounted = unmount(
+        &mut mounted,
+        &shared.writeback,
+        tree.path(),
+        &lost,
+        stop,
+        report,
+    );
     let left = unmounted.and_then(|cut| leave(shared, settled).map(|()| cut));
     shared.end();
     let _ = supervisor.join();
@@ -368,6 +384,12 @@ fn mount(
     let over = Arc::new(Over::lay(&dir, options.places.aside(&options.name))?);
     let mounted = fuse::mount(shared.volume.clone(), &dir, options.idmap).map_err(failed)?;
     over.keep_replica(mounted.device())?;
+    let reporting = shared.clone();
+    let on_exit = move |text| reporting.status.tell(text, "writeback_restarted");
+    shared
+        .writeback
+        .start(&dir, mounted.device(), shared.volume.clone(), on_exit)
+        .map_err(failed)?;
     let (telling, looking, wake) = (shared.clone(), shared.clone(), stop.sender());
     let hidden = open_hidden(tree)?;
     let bare = underneath::on_demand(hidden, move |span| look_underneath(&looking, span))

@@ -77,6 +77,8 @@ pub(super) struct Shared {
     pub bulk: Mutex<Option<Bulk>>,
     /// What `verify` does, or has found last.
     pub verify: super::verify_job::VerifySlot,
+    /// Writes back the dirty pages of shared mappings while the directory is mounted.
+    pub writeback: super::writeback::Writeback,
 }
 
 /// What the first contact brought.

@@ -55,6 +55,8 @@ pub struct Entry {
     pub closed: u32,
     /// How often the kernel was given this object and has not yet said that it forgot it.
     pub lookups: u64,
+    /// The kernel has read or written this file since it last forgot it, and may cache its pages.
+    pub(super) has_cached_pages: bool,
     /// The application flushed it while it was not replicated, so the secondary must flush it too
     /// when it receives it.
     pub flushed_locally: bool,
@@ -83,6 +85,7 @@ impl Entry {
             content_epoch: 0,
             closed: 0,
             lookups: 0,
+            has_cached_pages: false,
             flushed_locally: false,
         }
     }

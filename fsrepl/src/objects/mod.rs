@@ -474,6 +474,7 @@ impl Objects {
         let mut left = 0;
         self.table.change(id, |entry| {
             entry.lookups = entry.lookups.saturating_sub(lookups);
+            entry.has_cached_pages &= entry.lookups > 0;
             left = entry.lookups;
         });
         if left == 0 {

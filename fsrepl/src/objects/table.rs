@@ -442,6 +442,26 @@ impl Table {
         self.locals.load(Relaxed) != 0 && self.look(id, |entry| entry.local).unwrap_or(false)
     }
 
+    /// Records that the kernel may cache pages of this file. Call it before the reply to a read or
+    /// a write.
+    pub fn mark_cached(&self, id: ObjectId) {
+        if self.look(id, |entry| entry.has_cached_pages) == Some(false) {
+            self.change(id, |entry| entry.has_cached_pages = true);
+        }
+    }
+
+    /// Returns the files of which the kernel may cache pages. No other file can have dirty pages.
+    pub fn cached_files(&self) -> Vec<ObjectId> {
+        let mut files = Vec::new();
+        // Entries that the kernel knows always stay in memory.
+        for shard in &self.entries {
+            let shard = shard.read();
+            let cached = shard.iter().filter(|(_, entry)| entry.has_cached_pages);
+            files.extend(cached.map(|(id, _)| ObjectId(*id)));
+        }
+        files
+    }
+
     /// The object's descriptor is being closed because it must be opened anew.
     pub(super) fn close(&self, id: ObjectId) {
         let mut shard = self.entries(id).write();

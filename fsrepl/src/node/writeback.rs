@@ -1,0 +1,208 @@
+//! Writeback of pages that applications have modified through shared mappings (ADR 66).
+//!
+//! The engine learns of a store to a mapping only when the kernel writes the page back, which by
+//! default takes more than 30 s. The system calls that force writeback wait for the engine, so they
+//! run in [`helper`] processes: an engine that was killed during such a call could never exit.
+
+pub mod helper;
+
+use super::private::clone_mount;
+use crate::apply::Volume;
+use crate::id::ObjectId;
+use crate::limits::{WRITEBACK_ERROR_BYTES, WRITEBACK_RESTART_BACKOFF};
+use crate::report::{Failure, FailureKind};
+use crossbeam::channel::{RecvTimeoutError, bounded};
+use parking_lot::Mutex;
+use rustix::fd::OwnedFd;
+use rustix::fs::{AtFlags, MemfdFlags, StatxFlags, memfd_create, statx};
+use std::fs::File;
+use std::io::{self, Read, Seek, Write};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, ChildStdin, Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Controls the writeback of one mount. It is inactive before [`Writeback::start`] and after
+/// [`Writeback::stop`].
+#[derive(Clone, Default)]
+pub(super) struct Writeback(Arc<Mutex<Option<Active>>>);
+
+struct Active {
+    /// A detached clone of the mount. It keeps the FUSE connection open, but does not make the
+    /// visible mount busy.
+    mount: OwnedFd,
+    /// The periodic helper exits when this pipe is closed.
+    lifeline: Option<ChildStdin>,
+    volume: Arc<Volume>,
+}
+
+impl Writeback {
+    /// Starts the periodic writeback of the file system `device`, which is mounted on `dir`.
+    /// `on_exit` receives a message whenever the helper has to be restarted.
+    pub(super) fn start(
+        &self,
+        dir: &Path,
+        device: &str,
+        volume: Arc<Volume>,
+        on_exit: impl Fn(String) + Send + 'static,
+    ) -> io::Result<()> {
+        let mount = clone_mount(dir)?;
+        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+        let root = statx(&mount, "", flags, StatxFlags::TYPE)?;
+        if format!("{}:{}", root.stx_dev_major, root.stx_dev_minor) != device {
+            return Err(io::Error::other("it was unmounted during the start"));
+        }
+        *self.0.lock() = Some(Active {
+            mount,
+            lifeline: None,
+            volume,
+        });
+        let writeback = self.clone();
+        std::thread::Builder::new()
+            .name("writeback".into())
+            .spawn(move || writeback.supervise(on_exit))?;
+        Ok(())
+    }
+
+    /// Releases the mount and lets the periodic helper exit. Does not wait for it.
+    pub(super) fn stop(&self) {
+        let active = self.0.lock().take();
+        // Not under the lock: closing the last mount shuts the file system down.
+        drop(active);
+    }
+
+    /// Writes back every page that is dirty now, and waits until the engine has acknowledged the
+    /// writes.
+    ///
+    /// # Errors
+    /// The helper failed or exceeded `timeout`, or a writeback has failed since the previous call.
+    pub(super) fn flush(&self, timeout: Duration) -> Result<(), Failure> {
+        let Some(volume) = self.0.lock().as_ref().map(|active| active.volume.clone()) else {
+            return Ok(());
+        };
+        let flushed = self.flush_files(&volume.objects.table.cached_files(), timeout);
+        let failure = |kind, cause: String, hint| {
+            Failure::new(kind, "cannot write back memory-mapped files", cause, hint)
+        };
+        // The engine's own record names the real cause; the kernel reduces it to EIO or ENOSPC.
+        if let Some((id, err)) = volume.writeback_error.lock().take() {
+            return Err(failure(
+                FailureKind::Failed,
+                format!("modified pages of inode {} were not stored: {err}", id.0),
+                "correct the cause, then have the application write the data again",
+            ));
+        }
+        flushed.map_err(|err| {
+            let kind = match err.kind() {
+                io::ErrorKind::TimedOut => FailureKind::TimedOut,
+                _ => FailureKind::Failed,
+            };
+            failure(kind, err.to_string(), "check `understudy status` and retry")
+        })
+    }
+
+    /// Runs a helper that flushes `files`. Each call has its own process, so it does not depend on
+    /// the state of the periodic helper.
+    fn flush_files(&self, files: &[ObjectId], timeout: Duration) -> io::Result<()> {
+        if files.is_empty() {
+            return Ok(());
+        }
+        let Some(mount) = self.duplicate_mount()? else {
+            return Ok(());
+        };
+        let mut list = File::from(memfd_create("writeback", MemfdFlags::CLOEXEC)?);
+        let bytes: Vec<u8> = files.iter().flat_map(|id| id.0.to_ne_bytes()).collect();
+        list.write_all(&bytes)?;
+        list.rewind()?;
+        // The helper cannot be killed while the engine holds one of its requests, so the caller
+        // must not be the thread that waits for it.
+        let (sender, result) = bounded(1);
+        std::thread::Builder::new()
+            .name("writeback-once".into())
+            .spawn(move || {
+                let _ = sender.send(spawn(helper::ONCE, list.into(), mount).and_then(wait));
+            })?;
+        result.recv_timeout(timeout).map_err(|err| match err {
+            RecvTimeoutError::Timeout => io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("the writes did not complete within {timeout:?}"),
+            ),
+            RecvTimeoutError::Disconnected => io::Error::other(err),
+        })?
+    }
+
+    /// Returns a descriptor of the mount for a helper, or `None` if inactive.
+    fn duplicate_mount(&self) -> io::Result<Option<OwnedFd>> {
+        let active = self.0.lock();
+        active.as_ref().map(|it| it.mount.try_clone()).transpose()
+    }
+
+    /// Keeps the periodic helper running until [`Writeback::stop`].
+    fn supervise(&self, on_exit: impl Fn(String)) {
+        let (shortest, longest) = WRITEBACK_RESTART_BACKOFF;
+        let mut backoff = shortest;
+        loop {
+            let started = Instant::now();
+            let result = self.run_periodic();
+            if self.0.lock().is_none() {
+                return;
+            }
+            if started.elapsed() >= longest {
+                backoff = shortest;
+            }
+            let cause = result.map_or_else(|err| err.to_string(), |()| "it exited".into());
+            on_exit(format!(
+                "periodic writeback of memory-mapped files was interrupted ({cause}); \
+                 restarting its helper process in {backoff:?}"
+            ));
+            std::thread::sleep(backoff);
+            backoff = (backoff * 2).min(longest);
+        }
+    }
+
+    fn run_periodic(&self) -> io::Result<()> {
+        let Some(mount) = self.duplicate_mount()? else {
+            return Ok(());
+        };
+        let mut child = spawn(helper::PERIODIC, Stdio::piped(), mount)?;
+        if let Some(active) = self.0.lock().as_mut() {
+            active.lifeline = child.stdin.take();
+        }
+        // If `stop` came first, the pipe is closed here.
+        drop(child.stdin.take());
+        wait(child)
+    }
+}
+
+/// Starts a helper. The kernel kills it when the calling thread exits.
+fn spawn(mode: &str, input: Stdio, mount: OwnedFd) -> io::Result<Child> {
+    // This link leads to the engine's own version, even after an upgrade has replaced the file.
+    Command::new("/proc/self/exe")
+        .arg0("understudy")
+        .args([helper::COMMAND, mode])
+        .current_dir("/")
+        .stdin(input)
+        .stdout(mount)
+        .stderr(Stdio::piped())
+        // Ctrl-C is for the engine, which needs writeback until it has unmounted.
+        .process_group(0)
+        .spawn()
+        .map_err(|err| io::Error::other(format!("cannot start the helper process: {err}")))
+}
+
+/// Waits until a helper has exited. The error is its message, or else its exit status.
+fn wait(mut child: Child) -> io::Result<()> {
+    let mut message = String::new();
+    if let Some(stderr) = child.stderr.take() {
+        let _ = stderr
+            .take(WRITEBACK_ERROR_BYTES)
+            .read_to_string(&mut message);
+    }
+    let status = child.wait()?;
+    match message.trim() {
+        _ if status.success() => Ok(()),
+        "" => Err(io::Error::other(format!("helper process: {status}"))),
+        message => Err(io::Error::other(message.to_owned())),
+    }
+}

@@ -1,0 +1,101 @@
+//! The helper process that makes the kernel write back the dirty pages of a mount.
+//!
+//! The engine runs its own executable as `understudy writeback MODE`, with a detached clone of the
+//! mount as standard output. The helper has no descriptor of the FUSE device, so all its requests
+//! fail as soon as the engine exits. It reports an error on standard error and exits with 1.
+
+use crate::limits::WRITEBACK_INTERVAL;
+use crate::sys::{self, Handle, Sys};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fd::{AsFd, BorrowedFd};
+use rustix::fs::{Mode, OFlags, openat};
+use rustix::io::{Errno, retry_on_intr};
+use rustix::process::{Signal, set_parent_process_death_signal};
+use std::io::{self, Read, Write};
+use std::process::ExitCode;
+
+/// The first argument of a helper.
+pub(super) const COMMAND: &str = "writeback";
+/// The mode that starts writeback periodically, until standard input is closed.
+pub(super) const PERIODIC: &str = "periodic";
+/// The mode that flushes the files whose IDs are on standard input, as native-endian `u64`s.
+pub(super) const ONCE: &str = "once";
+
+/// The kernel's type of a FUSE file handle without a parent (`FILEID_INO64_GEN`).
+const FUSE_HANDLE_TYPE: i32 = 0x81;
+
+/// Runs the helper if this process was started as one, and returns `None` otherwise. A program that
+/// runs a primary must call this at the start of `main`.
+pub fn run_if_requested() -> Option<ExitCode> {
+    let mut args = std::env::args_os().skip(1);
+    args.next().filter(|command| command == COMMAND)?;
+    let mode: fn(BorrowedFd<'_>) -> io::Result<()> = match args.next()?.to_str()? {
+        PERIODIC => run_periodically,
+        ONCE => flush_listed_files,
+        _ => return None,
+    };
+    Some(match run(mode) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(err) => {
+            let _ = writeln!(io::stderr(), "{err}");
+            ExitCode::FAILURE
+        }
+    })
+}
+
+fn run(mode: fn(BorrowedFd<'_>) -> io::Result<()>) -> io::Result<()> {
+    // Both modes also exit by themselves without the engine, but not if the process is stopped.
+    set_parent_process_death_signal(Some(Signal::KILL))?;
+    // The name would otherwise be `exe`.
+    let _ = rustix::thread::set_name(c"understudy-wb");
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let root = openat(io::stdout(), ".", flags, Mode::empty())
+        .map_err(|err| io::Error::other(format!("cannot open the mount: {err}")))?;
+    mode(root.as_fd())
+}
+
+fn run_periodically(root: BorrowedFd<'_>) -> io::Result<()> {
+    let interval = Timespec::try_from(WRITEBACK_INTERVAL).map_err(io::Error::other)?;
+    let stdin = io::stdin();
+    let mut lifeline = [PollFd::new(&stdin, PollFlags::IN)];
+    while retry_on_intr(|| poll(&mut lifeline, Some(&interval)))? == 0 {
+        // On FUSE this only starts writeback: it flushes no disk, and sends no request if no page
+        // is dirty. Its errors are those of earlier writes, which the engine has recorded.
+        let _ = sys::syncfs(root);
+    }
+    Ok(())
+}
+
+/// Flushes every listed file, even after an error, and returns the first error.
+fn flush_listed_files(root: BorrowedFd<'_>) -> io::Result<()> {
+    let mut list = Vec::new();
+    io::stdin().read_to_end(&mut list)?;
+    // Starts all files at once, so that the loop does not pay a round trip for each.
+    let _ = sys::syncfs(root);
+    let mut result = Ok(());
+    let mut rest = list.as_slice();
+    while let Some((id, tail)) = rest.split_first_chunk() {
+        let id = u64::from_ne_bytes(*id);
+        let flushed = flush_file(root, id)
+            .map_err(|err| io::Error::other(format!("cannot flush inode {id}: {err}")));
+        (result, rest) = (result.and(flushed), tail);
+    }
+    result
+}
+
+/// Writes back the dirty pages of one file and waits for the engine's replies. Unlike `fsync`, this
+/// does not flush the disks.
+fn flush_file(root: BorrowedFd<'_>, id: u64) -> Sys<()> {
+    // The two halves of the node ID, and the generation, which is always 0.
+    let words = [(id >> 32) as u32, id as u32, 0].map(u32::to_ne_bytes);
+    let handle = Handle::from_parts(FUSE_HANDLE_TYPE, words.as_flattened()).ok_or(Errno::INVAL)?;
+    let file = match sys::open_by_handle(root, &handle, libc::O_RDONLY) {
+        // The file has been deleted.
+        Err(Errno::STALE | Errno::NOENT) => return Ok(()),
+        file => file?,
+    };
+    // Before Linux 6.16, a page counts as written once it has been copied into a request. Only
+    // `close` waits for those requests.
+    let written = sys::write_and_wait(&file);
+    written.and(sys::close(file))
+}
