@@ -67,6 +67,19 @@ impl Replica {
         }
     }
 
+    /// Returns the engines of a module's other directories that a request to `self` does not reach.
+    /// Without a daemon, the module's name addresses only the engine of its first directory.
+    pub fn siblings(&self, global: &Global) -> Result<Vec<Replica>, Failure> {
+        let Replica::Here(name) = self else {
+            return Ok(Vec::new());
+        };
+        let prefix = format!("{name}:");
+        let engines = engine::list(&global.run)?.into_iter().filter(|engine| {
+            engine.starts_with(&prefix) && cluster::engine::is_of_a_module(&global.run, engine)
+        });
+        Ok(engines.map(Replica::Here).collect())
+    }
+
     /// Asks its engine.
     pub fn ask<A: DeserializeOwned>(
         &self,

@@ -29,7 +29,12 @@ use std::time::{Duration, Instant};
 pub fn sync(args: &SyncArgs, global: &Global) -> Outcome {
     let replica = Replica::find(&args.name, args.directory.as_deref(), global)?;
     let start = Instant::now();
-    let Synced { nodes, .. } = replica.ask(Request::Sync {}, args.timeout, global)?;
+    let Synced { mut nodes, .. } = replica.ask(Request::Sync {}, args.timeout, global)?;
+    for sibling in replica.siblings(global)? {
+        let timeout = args.timeout.saturating_sub(start.elapsed());
+        let synced: Synced = sibling.ask(Request::Sync {}, timeout.max(LOOK_EVERY), global)?;
+        nodes = nodes.min(synced.nodes);
+    }
     if global.json {
         output::object(
             &json!({ "name": replica.name(), "synced": true, "nodes": nodes, "seconds": start.elapsed().as_secs_f64() }),
