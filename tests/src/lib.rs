@@ -18,6 +18,7 @@ pub mod hosts;
 pub mod lab;
 pub mod ledger;
 pub mod machines;
+pub mod mapping;
 pub mod model;
 pub mod mysql;
 pub mod pair;

@@ -25,6 +25,7 @@ mod isolated;
 mod joining;
 mod link_cut;
 mod many_modules;
+mod mapped_writes;
 mod nfs;
 mod node_replaced;
 mod one_network_cut;

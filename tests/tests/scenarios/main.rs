@@ -27,6 +27,7 @@ mod log_unread;
 mod lonely_and_full;
 mod low_memory;
 mod many_open_files;
+mod mapped_writes;
 mod model;
 mod mount_inside;
 mod mysql;
