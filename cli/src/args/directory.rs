@@ -60,7 +60,8 @@ pub struct MountArgs {
     pub name: Option<String>,
     /// When a write is acknowledged: `memory`, when the other server has applied it; `disk`, when it is on the disks of
     /// both; `fsync`, when it is on its way there, for applications that flush what matters; `async`, when
-    /// it is here, for servers far apart: the last second may be lost with this one. In all others fsync waits for both disks
+    /// it is here, for servers far apart: the last second may be lost with this one. In all others fsync waits for both disks,
+    /// but sync(2) and syncfs do not. Stores to shared mappings count as writes when they are written back, about once a second
     #[arg(long, value_name = "MODE", default_value = "memory")]
     pub ack: Ack,
     /// Start without the other server, and remember what it misses

@@ -13,7 +13,8 @@ pub enum Ack {
     Memory,
     /// When both nodes have it on stable storage.
     Disk,
-    /// When this node has applied it and it is on its way; fsync waits for both disks, and for everything before it to be there.
+    /// When this node has applied it and it is on its way; fsync waits until the file is on both disks and the secondary has
+    /// applied all earlier changes, which it does not flush.
     Fsync,
     /// When this node has applied it, and fsync when it is on this node's disk: the secondary follows within the same bounds, and
     /// the end of the primary's host may take what was flushed.
