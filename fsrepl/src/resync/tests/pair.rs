@@ -307,6 +307,7 @@ fn replica(
         objects.settle(open(&hidden)).unwrap();
     }
     Arc::new(Volume {
+        writeback_error: Default::default(),
         objects,
         exclude: exclude.clone(),
         activity_log: Some(Arc::new(activity_log.unwrap())),
@@ -529,6 +530,7 @@ impl Pair {
             .has_leftovers
             .store(!self.exclude.is_empty(), SeqCst);
         let there = Arc::new(Volume {
+            writeback_error: Default::default(),
             objects,
             exclude: Exclude::default(),
             activity_log: Some(activity_log),
