@@ -142,6 +142,8 @@ pub enum Command {
     Config(ConfigArgs),
     /// Open the console: prints a link that lets one browser in, once; a new server is set up there
     Console(ConsoleArgs),
+    /// Confirm that a node is powered off when the fence agent cannot
+    Fence(FenceArgs),
     /// See whether those are told who do not look
     Notify(NotifyArgs),
     /// Make modules from templates

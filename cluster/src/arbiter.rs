@@ -1,6 +1,7 @@
 //! Asking whether this node may go on without the other, in the real world: [`LeadRequest`] decides what to ask and what the answers mean, this
 //! carries questions over every network and waits.
 
+use crate::fencer::Fencer;
 use crate::net::{Client, Identity, Keys, Message, Serials};
 use crate::quorum::{
     AskEvent, AskSend, Granter, LeadDecision as Answered, LeadRequest, PeerQuestion, QuorumKind,
@@ -97,6 +98,15 @@ pub struct Settings {
     pub profile: Profile,
 }
 
+/// What the requester knows about the loss of its peer.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PeerLoss {
+    /// The peer may have been lost long ago, without this node having noticed.
+    pub is_late: bool,
+    /// A lower bound of the time since the last contact with the peer.
+    pub since_contact: Duration,
+}
+
 /// The end of a question.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
@@ -126,6 +136,8 @@ pub struct ClusterArbiter {
     /// One for each network: all are asked at once.
     peers: Vec<Arc<Client>>,
     quorum: Decider,
+    /// `None` unless fencing takes the place of a quorum.
+    fencer: Option<Arc<Fencer>>,
 }
 
 /// Who decides, with the way there.
@@ -192,7 +204,13 @@ impl ClusterArbiter {
             kind,
             peers: peer_addresses.into_iter().map(client).collect(),
             quorum,
+            fencer: None,
         }
+    }
+
+    /// Makes requests depend on `fencer`, for a cluster without a quorum.
+    pub fn with_fencer(self, fencer: Option<Arc<Fencer>>) -> ClusterArbiter {
+        ClusterArbiter { fencer, ..self }
     }
 
     /// The way to the witness, for what is asked of it while all is well.
@@ -201,13 +219,13 @@ impl ClusterArbiter {
     }
 
     /// Asks for the right to begin `next`, the intent that `party` has on its disk, on the replicated set `set`, until there is an answer or
-    /// `cancelled` says so. `late`: the peer may have been lost long ago, without this node having noticed. `lives` tells whether the other node's heartbeats are heard.
+    /// `cancelled` says so. `lives` tells whether the other node's heartbeats are heard.
     pub fn decide(
         &self,
         set: Uuid,
         party: Candidate,
         next: Generation,
-        late: bool,
+        loss: PeerLoss,
         lives: &dyn Fn() -> bool,
         cancelled: &dyn Fn() -> bool,
     ) -> Outcome {
@@ -215,7 +233,16 @@ impl ClusterArbiter {
         let start = Instant::now();
         let (tell, hear) = unbounded();
         let round = Round::new(self, set, tell);
-        let mut ask = LeadRequest::new(self.kind, self.profile, question, Duration::ZERO, late);
+        let mut ask = LeadRequest::new(
+            self.kind,
+            self.profile,
+            question,
+            Duration::ZERO,
+            loss.is_late,
+        );
+        if let Some(fencer) = &self.fencer {
+            ask = ask.with_fencing(fencer.delay(), loss.since_contact);
+        }
         let tick = (self.profile.patience / 4).clamp(TICK.0, TICK.1);
         let pause = self.profile.patience.max(self.profile.pulse * 3);
         let (mut event, mut before) = (AskEvent::Tick, Duration::ZERO);
@@ -264,14 +291,16 @@ struct Round<'a> {
     arbiter: &'a ClusterArbiter,
     set: Uuid,
     tell: Sender<AskEvent>,
-    /// Per network, then the quorum: whether a question is under way there. A second one would only wait behind it.
+    /// Per network, then the quorum, then the ping per network: whether a question is under way there. A second one would only wait behind it.
     busy: Vec<Arc<AtomicBool>>,
     timeout: Duration,
 }
 
 impl<'a> Round<'a> {
     fn new(arbiter: &'a ClusterArbiter, set: Uuid, tell: Sender<AskEvent>) -> Round<'a> {
-        let busy = (0..=arbiter.peers.len()).map(|_| Arc::default()).collect();
+        let busy = (0..=2 * arbiter.peers.len())
+            .map(|_| Arc::default())
+            .collect();
         Round {
             arbiter,
             set,
@@ -293,6 +322,16 @@ impl<'a> Round<'a> {
                 for (network, peer) in self.arbiter.peers.iter().enumerate() {
                     let (peer, message) = (peer.clone(), message.clone());
                     self.launch(network, move || ask_peer(&peer, &message, timeout));
+                }
+                if self.arbiter.fencer.is_some() {
+                    self.ping_peer();
+                }
+            }
+            (AskSend::Fence(query), _) => {
+                let fencer = self.arbiter.fencer.as_ref();
+                if fencer.is_some_and(|fencer| fencer.poll(query)) {
+                    // The receiver lives as long as this round.
+                    let _ = self.tell.send(AskEvent::Fenced);
                 }
             }
             (AskSend::Witness(request), Decider::Witness(witness)) => {
@@ -316,6 +355,18 @@ impl<'a> Round<'a> {
                 });
             }
             (AskSend::Witness(_) | AskSend::Ping, _) => {}
+        }
+    }
+
+    /// An engine receives no heartbeats, and consent takes as long as the peer's disk does. Pings
+    /// keep a peer that is merely slow from being fenced.
+    fn ping_peer(&self) {
+        let peers = &self.arbiter.peers;
+        for (network, peer) in peers.iter().enumerate() {
+            let (peer, timeout) = (peer.clone(), self.timeout);
+            self.launch(peers.len() + 1 + network, move || {
+                peer.ping(timeout).is_ok().then_some(AskEvent::Lives)
+            });
         }
     }
 

@@ -82,7 +82,14 @@ fn dead() -> (TcpListener, SocketAddr) {
 }
 
 fn decide(settings: Settings) -> Outcome {
-    ClusterArbiter::new(settings).decide(SET, primary(), generation(2), false, &|| false, &|| false)
+    ClusterArbiter::new(settings).decide(
+        SET,
+        primary(),
+        generation(2),
+        PeerLoss::default(),
+        &|| false,
+        &|| false,
+    )
 }
 
 #[test]
@@ -177,9 +184,14 @@ fn a_silent_peer_leaves_it_to_the_witness() {
     let arbiter = ClusterArbiter::new(settings(vec![dead], quorum));
     // It does not know the module: it cannot tell, so nobody is granted anything.
     let waits = AtomicUsize::new(0);
-    let verdict = arbiter.decide(SET, primary(), generation(2), false, &|| false, &|| {
-        waits.fetch_add(1, Ordering::SeqCst) > 20
-    });
+    let verdict = arbiter.decide(
+        SET,
+        primary(),
+        generation(2),
+        PeerLoss::default(),
+        &|| false,
+        &|| waits.fetch_add(1, Ordering::SeqCst) > 20,
+    );
     assert_eq!(verdict, Outcome::Cancelled);
 
     let witness = arbiter.witness().unwrap();
@@ -197,7 +209,14 @@ fn a_silent_peer_leaves_it_to_the_witness() {
         in_sync,
     };
     witness.ask(SET, &register, LONG).unwrap();
-    let verdict = arbiter.decide(SET, primary(), generation(2), false, &|| false, &|| false);
+    let verdict = arbiter.decide(
+        SET,
+        primary(),
+        generation(2),
+        PeerLoss::default(),
+        &|| false,
+        &|| false,
+    );
     assert_eq!(
         verdict,
         Outcome::Granted {
@@ -208,7 +227,14 @@ fn a_silent_peer_leaves_it_to_the_witness() {
     // Another claim of the same generation finds that it has gone.
     let mut rival = primary();
     rival.node = NodeId(2);
-    let verdict = arbiter.decide(SET, rival, generation(3), false, &|| false, &|| false);
+    let verdict = arbiter.decide(
+        SET,
+        rival,
+        generation(3),
+        PeerLoss::default(),
+        &|| false,
+        &|| false,
+    );
     assert!(matches!(verdict, Outcome::Refused { reason } if reason.contains("quorum")));
 }
 
@@ -253,7 +279,14 @@ fn without_a_quorum_a_silent_peer_is_left_behind() {
     own.replica.right = Right::Here;
     let arbiter = ClusterArbiter::new(settings(vec![dead], QuorumClient::None));
     assert_eq!(
-        arbiter.decide(SET, own, generation(2), false, &|| false, &|| false),
+        arbiter.decide(
+            SET,
+            own,
+            generation(2),
+            PeerLoss::default(),
+            &|| false,
+            &|| false
+        ),
         Outcome::Granted {
             by: Granter::Own,
             superseded: vec![]

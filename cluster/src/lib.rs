@@ -10,6 +10,7 @@
 //! - [`controller`]: joins these for one module, without I/O;
 //! - [`config`]: what an administrator writes;
 //! - [`net`], [`witness`], [`arbiter`]: what travels, and who is asked;
+//! - [`fencer`]: runs the fence agent;
 //! - [`invite`]: how a machine comes to be a node;
 //! - [`verdict`]: what a module has come to, in words for people;
 //! - [`engine`]: the data plane's processes;
@@ -25,6 +26,7 @@ pub mod daemon;
 pub mod durable;
 pub mod engine;
 pub mod failover;
+pub mod fencer;
 pub mod heartbeat;
 pub mod invite;
 pub mod login;

@@ -325,6 +325,29 @@ pub struct ReloadArgs {
     pub timeout: Duration,
 }
 
+const FENCE_EXAMPLES: &str = "\
+Examples:
+  understudy fence confirm node2    on node1, after verifying that node2 has no power";
+
+#[derive(Clone, Debug, Args)]
+#[command(after_help = FENCE_EXAMPLES)]
+pub struct FenceArgs {
+    #[command(subcommand)]
+    pub command: FenceCommand,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum FenceCommand {
+    /// Let this node continue without fencing NODE. If NODE is still running, writes can be lost
+    Confirm {
+        /// The node that is powered off
+        node: String,
+        /// Only check that the confirmation would be accepted
+        #[arg(long)]
+        dry_run: bool,
+    },
+}
+
 const NOTIFY_EXAMPLES: &str = "\
 Who is told is in [notify] of cluster.toml: a program, a webhook (Slack, Teams, ntfy, Gotify, PagerDuty, ...), mail. He is told when a
 module runs on another node, when nobody could take over, when it is down, and when all is well again.";

@@ -1,6 +1,7 @@
 //! The commands, those of one kind in a file.
 
 mod config;
+mod fence;
 mod help;
 mod import;
 mod kept;
@@ -64,6 +65,7 @@ pub fn run(cli: &Cli) -> Outcome {
         Command::Join(args) => setup::join(args, global),
         Command::Config(args) => config::config(args, global),
         Command::Console(args) => setup::console(args, global),
+        Command::Fence(args) => fence::run(args, global),
         Command::Notify(args) => config::notify(args, global),
         Command::Module(args) => module::run(args, global),
         Command::Import(args) => import::run(args, global),

@@ -2,6 +2,7 @@
 
 use super::system::{self, Held, Interface};
 use super::{Cluster, Launch, Module, NodeConfig, Quorum};
+use crate::quorum::fence::longest_suspension;
 use fsrepl::wire::keys::KeyRing;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -9,6 +10,7 @@ use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// How bad a finding is.
 #[derive(
@@ -112,6 +114,7 @@ pub fn check_local(cluster: &Cluster, modules: &[Module], node: &NodeConfig) -> 
     keys(cluster, &mut findings);
     addresses(cluster, node, &mut findings);
     commands(cluster, &mut findings);
+    check_fence_times(cluster, &mut findings);
     all.extend(
         modules
             .iter()
@@ -258,6 +261,36 @@ fn commands(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
         .map(|command| ("notify", command));
     for (table, command) in fence.into_iter().chain(notify) {
         program(command, &format!("[{table}]"), findings);
+    }
+}
+
+/// Few fence devices cut the power in less time than this.
+const SHORTEST_FENCE_DELAY: Duration = Duration::from_secs(2);
+
+fn check_fence_times(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
+    let Some(fence) = cluster.arbitrating_fence() else {
+        return;
+    };
+    if fence.delay < SHORTEST_FENCE_DELAY {
+        findings.add(
+            Severity::Warning,
+            format!(
+                "[fence] delay is {:?}, so both nodes may power each other off in a partition",
+                fence.delay
+            ),
+            "set it to more than the time that the agent needs to cut the power",
+        );
+    }
+    let needed = longest_suspension(&cluster.profile, fence.delay, fence.timeout);
+    if needed > cluster.profile.hold {
+        findings.add(
+            Severity::Warning,
+            format!(
+                "fencing may take {needed:?}, but suspended writes fail with EIO after {:?}",
+                cluster.profile.hold
+            ),
+            "raise [times] hold, or lower [fence] timeout or delay",
+        );
     }
 }
 

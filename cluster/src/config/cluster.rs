@@ -184,12 +184,14 @@ pub struct Tls {
 }
 
 /// Makes sure that a node is off before another takes over.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fence {
     /// Program and arguments; gets `UNDERSTUDY_NODE` (the node to be switched off) and `UNDERSTUDY_MODULE`.
     pub command: Vec<String>,
     /// Longest that it may take; a failure or a time out is reported and the takeover does not happen.
     pub timeout: std::time::Duration,
+    /// Without a quorum, how much longer the node that is listed later waits before it fences.
+    pub delay: std::time::Duration,
 }
 
 /// Who is told.
@@ -231,6 +233,12 @@ impl NodeConfig {
 }
 
 impl Cluster {
+    /// Returns the fence agent if it decides between isolated nodes, which it does without a quorum.
+    pub fn arbitrating_fence(&self) -> Option<&Fence> {
+        let has_no_quorum = matches!(self.quorum, None | Some(Quorum::Nobody));
+        self.fence.as_ref().filter(|_| has_no_quorum)
+    }
+
     /// The node of that name.
     pub fn node(&self, name: &str) -> Option<&NodeConfig> {
         self.nodes.iter().find(|node| node.name == name)

@@ -261,9 +261,11 @@ const BELOW: &str = "
 # console = 7482         # TCP: the console, `understudy console`; 0: none
 
 # A program that makes sure that another node is off before its modules are taken over; gets UNDERSTUDY_NODE.
+# Without a quorum, it also decides between isolated nodes: the second node waits for `delay`, so the first survives.
 # [fence]
 # command = [\"/usr/local/sbin/power-off\"]
 # timeout = \"30s\"
+# delay = \"5s\"
 
 # Who is told when a module moves, is unprotected, is down, and when that is over. To see whether it arrives: understudy notify test
 # [notify]

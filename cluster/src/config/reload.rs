@@ -354,7 +354,7 @@ pub fn cluster_changes(old: &Cluster, new: &Cluster) -> Vec<KeyChange> {
     all.option("quorum", &old.quorum, &new.quorum, AfterRestart);
     all.value("ports", &old.ports, &new.ports, AfterRestart);
     all.option("http", &old.http.tls, &new.http.tls, AfterRestart);
-    all.option("fence", &old.fence, &new.fence, Now);
+    all.option("fence", &old.fence, &new.fence, AfterRestart);
     all.option(
         "notify.command",
         &old.notify.command,

@@ -10,6 +10,7 @@
 //! simulator in virtual time: the histories that it plays run these lines.
 
 mod engine;
+mod fence;
 mod lease;
 
 pub use engine::Report;
@@ -18,7 +19,6 @@ pub use fsrepl::report::Cause;
 pub use lease::Agreeing;
 
 use crate::failover::{Accept, Action, Command, Event, Machine, Phase, State, Step};
-use crate::heartbeat::Presence;
 use crate::quorum::lease::{LeaseEvent, LeaseMessage};
 use crate::quorum::witness::WitnessRequest;
 use crate::quorum::{Answer, PeerQuestion, consent};
@@ -214,6 +214,10 @@ pub struct Controller {
     granted: Option<(Option<Generation>, Vec<Generation>)>,
     accepted: bool,
     fence: bool,
+    /// See [`Controller::since_contact`]; `None` before the first input.
+    last_contact: Option<Moment>,
+    /// The session whose failover lease this node has tried to take back after a clean stop.
+    reclaimed: Option<Session>,
     /// Everything that was acknowledged was here when this node took the lead; none: an earlier daemon did that.
     whole: Option<bool>,
     agreeing: Agreeing,
@@ -239,6 +243,8 @@ impl Controller {
             granted: None,
             accepted: false,
             fence: false,
+            last_contact: None,
+            reclaimed: None,
             whole: None,
             agreeing: Agreeing::new(epoch),
             stopping: Stopping::No,
@@ -253,6 +259,7 @@ impl Controller {
     /// Takes in what happened at `now`, and says what is to be done.
     pub fn handle(&mut self, now: Moment, input: Input) -> Vec<Effect> {
         self.now = now;
+        self.track_contact(&input);
         match input {
             Input::Tick => self.tick(),
             Input::Event(event) => self.event(event),
@@ -344,6 +351,7 @@ impl Controller {
     }
 
     fn tick(&mut self) {
+        self.reclaim_lease();
         self.feed(Event::Tick);
         self.agree(self.now, &LeaseEvent::Tick);
         self.tell_witness();
@@ -425,7 +433,7 @@ impl Controller {
             Action::StopAsking => Effect::StopAsking,
             Action::FencePeer => {
                 // A peer that agreed, or that has nothing, is no danger; fencing is for one that is silent.
-                self.fence = self.machine.presence() == Presence::Lost;
+                self.fence = self.must_fence_before(step);
                 return;
             }
             Action::PromoteEngine => return self.promote(),
@@ -622,7 +630,7 @@ fn action_word(from: Phase, code: &str) -> &'static str {
 mod tests {
     use super::*;
     use crate::failover::Policy;
-    use crate::heartbeat::Profile;
+    use crate::heartbeat::{Presence, Profile};
     use crate::quorum::QuorumKind;
     use uuid::Uuid;
 

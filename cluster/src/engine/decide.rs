@@ -12,7 +12,7 @@
 //! was acknowledged, because that one holds its replies. Where changes are answered ahead, [`fsrepl::replica::write_order`] sees to that.
 
 use crate::NodeId;
-use crate::arbiter::{self, ClusterArbiter};
+use crate::arbiter::{self, ClusterArbiter, PeerLoss};
 use crate::replica::{self, Candidate, Replica};
 use fsrepl::arbiter::{Arbiter, LeadDecision};
 use fsrepl::node::api::{Confirmed, Renewed, Request, View};
@@ -38,6 +38,8 @@ pub struct ClusterDecides {
     pub pace: ConsistencyGroup,
     /// Longest that replies are held.
     pub hold: Duration,
+    /// The silence after which the secondary counts as lost.
+    pub degrade: Duration,
 }
 
 impl std::fmt::Debug for ClusterDecides {
@@ -123,14 +125,18 @@ impl Arbiter for ClusterDecides {
             }
             GroupStep::Ends => return Self::stops(),
         }
-        let late = !silent || began.elapsed() > AT_ONCE;
+        let measured_silence = if silent { self.degrade } else { Duration::ZERO };
+        let loss = PeerLoss {
+            is_late: !silent || began.elapsed() > AT_ONCE,
+            since_contact: began.elapsed() + measured_silence,
+        };
         // An engine hears no heartbeats.
         let instead = (self.instead)();
         match instead.as_ref().unwrap_or(&self.arbiter).decide(
             identity.set,
             party(self.me, identity, self.durable),
             next,
-            late,
+            loss,
             &|| false,
             ending,
         ) {

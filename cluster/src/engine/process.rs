@@ -5,7 +5,7 @@
 //! room) the engine simply died, and nothing is concluded about its data.
 
 use super::spec::EngineSpec;
-use crate::config::Quorum;
+use crate::config::{Fence, Quorum};
 use fsrepl::node::api::{Request, View};
 use fsrepl::node::control;
 use fsrepl::report::{Cause, Failure, FailureKind};
@@ -91,13 +91,19 @@ impl Home {
     }
 
     /// An engine that lives since before this quorum reads there whom it has to ask.
-    pub fn tell_quorum(&self, engine: &str, quorum: &Quorum) -> io::Result<()> {
+    pub fn tell_quorum(
+        &self,
+        engine: &str,
+        quorum: &Quorum,
+        fence: Option<&Fence>,
+    ) -> io::Result<()> {
         let path = self.spec(engine);
         let mut spec: EngineSpec = serde_json::from_slice(&fs::read(&path)?)?;
-        if spec.quorum == *quorum {
+        if spec.quorum == *quorum && spec.fence.as_ref() == fence {
             return Ok(());
         }
         spec.quorum = quorum.clone();
+        spec.fence = fence.cloned();
         crate::durable::replace(&path, &serde_json::to_vec_pretty(&spec)?)
     }
 

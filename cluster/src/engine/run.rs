@@ -5,6 +5,7 @@ use super::decide::{ClusterDecides, ConsistencyGroup};
 use super::process::specification;
 use super::spec::{EngineSpec, RoleSpec, SCHEMA};
 use crate::arbiter::{ClusterArbiter, QuorumClient, Settings};
+use crate::fencer::Fencer;
 use crate::net::{Identity, Serials};
 use fsrepl::node::options::{
     Ack, Begin, Clustered, Dial, Listen, MountOptions, Outcome, Places, ReceiveOptions, WriteOrder,
@@ -91,8 +92,13 @@ fn no_key(why: KeyError) -> Failure {
     )
 }
 
-fn arbiter(spec: &EngineSpec, keys: KeyRing, state: &Path) -> Result<ClusterArbiter, Failure> {
-    let quorum = QuorumClient::of(&spec.quorum, &spec.cluster, state).map_err(no_key)?;
+fn arbiter(spec: &EngineSpec, keys: KeyRing, places: &Places) -> Result<ClusterArbiter, Failure> {
+    let quorum = QuorumClient::of(&spec.quorum, &spec.cluster, &places.state).map_err(no_key)?;
+    let peer = (spec.peer, spec.peer_name.as_str());
+    let fencer = spec
+        .fence
+        .clone()
+        .map(|fence| Fencer::new(fence, &places.run, &spec.module, spec.me, peer));
     Ok(ClusterArbiter::new(Settings {
         me: Identity::node(&spec.cluster, spec.me, &spec.me_name).serial(spec.me_serial),
         peer: spec.peer,
@@ -103,7 +109,8 @@ fn arbiter(spec: &EngineSpec, keys: KeyRing, state: &Path) -> Result<ClusterArbi
         serials: Serials::default(),
         quorum,
         profile: spec.profile,
-    }))
+    })
+    .with_fencer(fencer))
 }
 
 /// Whom to ask when the quorum is another one than at the start: the daemon writes it into the specification. A witness that came to a
@@ -114,17 +121,19 @@ fn instead(
     places: Places,
 ) -> Box<dyn Fn() -> Option<ClusterArbiter> + Send + Sync> {
     Box::new(move || {
-        let quorum = read(&specification(&places.run, spec.name())).ok()?.quorum;
-        if quorum == spec.quorum {
+        let EngineSpec { quorum, fence, .. } =
+            read(&specification(&places.run, spec.name())).ok()?;
+        if quorum == spec.quorum && fence == spec.fence {
             return None;
         }
         let asked = arbiter(
             &EngineSpec {
                 quorum,
+                fence,
                 ..spec.clone()
             },
             keys.clone(),
-            &places.state,
+            &places,
         );
         asked
             .inspect_err(
@@ -142,12 +151,13 @@ fn primary(
     write_order: WriteOrder,
 ) -> Result<MountOptions, Failure> {
     let arbiter = ClusterDecides {
-        arbiter: arbiter(spec, keys.clone(), &places.state)?,
+        arbiter: arbiter(spec, keys.clone(), &places)?,
         instead: instead(spec.clone(), keys.clone(), places.clone()),
         me: spec.me,
         durable: spec.durable,
         pace: ConsistencyGroup::of(&places.run, &spec.engines, spec.place),
         hold: spec.profile.hold,
+        degrade: spec.profile.degrade,
     };
     let dial = Networks {
         engine: spec.name().to_owned(),

@@ -2,7 +2,7 @@
 //! failing over.
 
 use crate::NodeId;
-use crate::config::Quorum;
+use crate::config::{Fence, Quorum};
 use crate::heartbeat::Profile;
 use fsrepl::node::options::Ack;
 use serde::{Deserialize, Serialize};
@@ -47,6 +47,9 @@ pub struct EngineSpec {
     pub key_file: PathBuf,
     /// Who decides between isolated nodes.
     pub quorum: Quorum,
+    /// The fence agent, if it takes the place of a quorum.
+    #[serde(default)]
+    pub fence: Option<Fence>,
     /// Times.
     pub profile: Profile,
     /// What is replicated.

@@ -43,6 +43,8 @@ pub enum Event {
     Refused(String),
     /// The engine holds replies for longer than an application should hang.
     HeldTooLong,
+    /// The fencing that this node waits for has failed with this error, and is retried.
+    FenceFailed(String),
     /// The engine serves as primary.
     EngineUp,
     /// The engine ended by itself, or could not be started.
@@ -152,6 +154,8 @@ pub enum Trigger {
     Refused,
     /// [`Event::HeldTooLong`]
     HeldTooLong,
+    /// [`Event::FenceFailed`]
+    FenceFailed,
     /// [`Event::EngineUp`]
     EngineUp,
     /// [`Event::EngineDied`]
@@ -205,6 +209,7 @@ impl Trigger {
             Trigger::Degraded => "granted to go on alone",
             Trigger::Refused => "refused",
             Trigger::HeldTooLong => "held too long",
+            Trigger::FenceFailed => "fencing failed",
             Trigger::EngineUp => "engine up",
             Trigger::EngineDied => "engine died",
             Trigger::FollowRefused => "session refused",
@@ -246,7 +251,7 @@ pub enum Action {
     Ask,
     /// Ask no more. The intent stays on disk.
     StopAsking,
-    /// Run the command that makes sure the other node is off, if one is configured.
+    /// Run the command that makes sure the other node is off, if one is configured and the request has not run it.
     FencePeer,
     /// Record the new generation, then start the engine as primary (→ engine up, engine died).
     PromoteEngine,

@@ -204,6 +204,7 @@ impl Machine {
             }
             Event::Refused(why) => self.why(why, Trigger::Refused),
             Event::HeldTooLong => Some(Trigger::HeldTooLong),
+            Event::FenceFailed(err) => self.why(err, Trigger::FenceFailed),
             Event::EngineUp => Some(Trigger::EngineUp),
             Event::EngineDied(why) => {
                 view.replication = false;

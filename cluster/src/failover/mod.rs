@@ -208,6 +208,8 @@ impl Phase {
 pub struct Policy {
     /// Who decides between isolated nodes.
     pub kind: QuorumKind,
+    /// There is no quorum, and a fence agent takes its place ([`crate::quorum::fence`]).
+    pub arbitrates_by_fencing: bool,
     /// Times.
     pub profile: Profile,
     /// Automatic failover (`understudy failover on|off`).
@@ -244,6 +246,7 @@ impl Policy {
     pub fn new(kind: QuorumKind, profile: Profile) -> Policy {
         Policy {
             kind,
+            arbitrates_by_fencing: false,
             profile,
             failover: true,
             lags: false,

@@ -185,6 +185,7 @@ const LEAD_ROWS: &[Row] = rows_of![
 
     &[Alone], InSync, ALWAYS => Some(Prim), [After(Timer::Settle)], "in sync with {peer}", "in_sync";
     &[Prim], Holding, ALWAYS => None, [], "{peer} is lost ({why}): replies are held, asks {quorum}", "holding";
+    &[Prim], FenceFailed, ALWAYS => None, [], "writes are suspended because fencing {peer} failed: {why}", "fence_failed";
     &[Prim], InSync, ALWAYS => None, [], "in sync with {peer}", "in_sync";
     &[Prim], Degraded, ALWAYS => Some(Alone), [], "goes on without {peer}: {why}", "degraded";
     &[Prim], Timeout, PREFERRED_READY => Some(HandStop), [StopApplication, After(Timer::Stop)], "returns to {peer}, the preferred node", "failback";
@@ -267,6 +268,7 @@ const WAIT_ROWS: &[Row] = rows_of![
     &[Waiting], Look, LOST_OUTDATED => None, [], "outdated: {peer} went on alone, waits for it", "outdated";
     &[Waiting], Look, LOST_RIGHT_AT_PEER => None, [], "{peer} may have gone on alone: waits for it", "right_at_peer";
     &[Waiting], Look, LOST_POWER_CUT => None, [], "lost its memory: {peer} may have what is missing here, waits for it", "power_cut";
+    &[Waiting], Look, LOST_CONSENT_NEEDED => None, [], "waiting for {peer}, which may have continued alone while this node was off or stopped", "consent_needed";
     &[Waiting], Look, LOST_MAY_LAG => None, [], "{peer} is lost, and its last changes may not have arrived here: an operator decides", "may_lag";
     &[Waiting], Look, LOST_FAILOVER_OFF => None, [], "{peer} is lost, and automatic failover is off", "failover_off";
     &[Waiting], Look, LOST_SECONDARY => None, [], "was secondary last: {peer} may have gone on alone, waits for it", "secondary_waits";
@@ -276,6 +278,8 @@ const WAIT_ROWS: &[Row] = rows_of![
     &[Asking], Refused, ALWAYS => Some(Waiting), [StopAsking, RecordOutdated, Rest], "refused: {why}", "refused";
     // Nobody has won by that.
     &[Asking], HeldTooLong, ALWAYS => Some(Waiting), [StopAsking, Rest], "{quorum} cannot be asked: tries again soon", "not_asked";
+    &[Asking], FenceFailed, ALWAYS => None, [], "the promotion is waiting because fencing {peer} failed: {why}", "fence_failed";
+    &[Asking], Look, LOST_CONSENT_NEEDED => Some(Waiting), [StopAsking], "{peer} is lost", "peer_lost";
     // Who gave way rests: the peer is about to begin, and would hear of a rival.
     &[Asking], Consented, ALWAYS => Some(Waiting), [StopAsking, Rest], "gave way: {peer} goes on", "gave_way";
     &[Asking], Look, CHECK_FAILS => Some(Waiting), [StopAsking], "check {check} fails: nothing is served", "check_waits";

@@ -4,6 +4,7 @@ use super::event::{Accept, Facts};
 use super::{Phase, Policy, RestartBudget, State};
 use crate::heartbeat::Presence;
 use crate::quorum::QuorumKind;
+use crate::quorum::fence::{Requirement, requirement};
 use crate::replica::{
     Candidate, Data, Leader, NoLeader, Relation, Replica, Right, Role, elect, relation,
 };
@@ -221,6 +222,7 @@ impl View {
             {
                 Some(Hindrance::PowerCut)
             }
+            Data::Uptodate if self.needs_consent() => Some(Hindrance::ConsentNeeded),
             Data::Uptodate if secondary && !self.policy.failover && self.policy.lags => {
                 Some(Hindrance::MayLag)
             }
@@ -231,6 +233,11 @@ impl View {
             }
             Data::Uptodate => None,
         }
+    }
+
+    /// Returns true if fencing arbitrates, but this node may not fence its peer.
+    pub fn needs_consent(&self) -> bool {
+        self.policy.arbitrates_by_fencing && requirement(&self.replica) == Requirement::Consent
     }
 
     /// The word that a promotion wants from the operator now.
@@ -270,6 +277,8 @@ pub enum Hindrance {
     RightAtPeer,
     /// What was acknowledged from memory may be missing here.
     PowerCut,
+    /// This node may have been fenced, or the peer may have started without fencing it.
+    ConsentNeeded,
     /// What was flushed may not have arrived here (`ack = async`): the operator decides.
     MayLag,
     /// The operator does not want it.
@@ -355,6 +364,7 @@ guards! {
     LOST_OUTDATED "peer lost, outdated" |view| hinders(view, Hindrance::Outdated);
     LOST_RIGHT_AT_PEER "peer lost, agreed that it survives" |view| hinders(view, Hindrance::RightAtPeer);
     LOST_POWER_CUT "peer lost, own memory lost" |view| hinders(view, Hindrance::PowerCut);
+    LOST_CONSENT_NEEDED "peer lost, this node may not fence it" |view| lost(view) && view.needs_consent();
     LOST_MAY_LAG "peer lost, which answered ahead of this node" |view| hinders(view, Hindrance::MayLag);
     LOST_FAILOVER_OFF "peer lost, failover off" |view| hinders(view, Hindrance::FailoverOff);
     LOST_SECONDARY "peer lost, former secondary, nobody remembers" |view| hinders(view, Hindrance::SecondaryWaits);

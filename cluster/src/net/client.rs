@@ -59,6 +59,12 @@ impl Client {
         Message::decode(&answer).map_err(|why| CallError::Malformed(why.to_string()))
     }
 
+    /// Checks that the node's daemon responds on an authenticated connection within `timeout`.
+    pub fn ping(&self, timeout: Duration) -> Result<(), CallError> {
+        let kinds = (MessageKind::Ping, MessageKind::Pong);
+        self.line.round_trip(kinds, &[], timeout).map(drop)
+    }
+
     /// Where the node is looked for.
     pub fn addresses(&self) -> &[SocketAddr] {
         self.line.addresses()
@@ -215,19 +221,26 @@ impl Line {
         if request.len() > limits::MESSAGE {
             return Err(CallError::TooLong(request.len()));
         }
+        self.round_trip(
+            (MessageKind::Request, MessageKind::Answer),
+            request,
+            timeout,
+        )
+    }
+
+    fn round_trip(
+        &self,
+        kinds: (MessageKind, MessageKind),
+        request: &[u8],
+        timeout: Duration,
+    ) -> Result<Vec<u8>, CallError> {
         let deadline = Instant::now() + timeout;
         let mut secure = match self.kept(deadline) {
             Some(secure) => secure,
             None => self.connect(deadline)?,
         };
         let number = self.number.fetch_add(1, Ordering::Relaxed);
-        let answer = exchange(
-            &mut secure,
-            (MessageKind::Request, MessageKind::Answer),
-            number,
-            request,
-            deadline,
-        )?;
+        let answer = exchange(&mut secure, kinds, number, request, deadline)?;
         self.keep(secure);
         Ok(answer)
     }

@@ -5,6 +5,7 @@
 //!
 //! Whether this node lets the peer go on without it. A yes is for good: it is on this node's disk before it is said.
 
+use super::fence::{FenceQuery, FenceWait, Requirement, requirement};
 use super::{QuorumKind, witness};
 use crate::heartbeat::Profile;
 use crate::replica::{
@@ -12,6 +13,7 @@ use crate::replica::{
 };
 use crate::{Moment, NodeId};
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// What comes back.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +25,8 @@ pub enum AskEvent {
     Pong,
     /// The other node beats.
     Lives,
+    /// The response to [`AskSend::Fence`] if the peer is fenced.
+    Fenced,
     /// Time passes.
     Tick,
 }
@@ -34,6 +38,8 @@ pub enum AskSend {
     Witness(witness::WitnessRequest),
     /// A ping to the tiebreaker.
     Ping,
+    /// A query to the fencing state of this node.
+    Fence(FenceQuery),
 }
 
 /// By whom it was granted.
@@ -47,6 +53,8 @@ pub enum Granter {
     Tiebreaker,
     /// There is no quorum.
     Nobody,
+    /// There is no quorum, and the peer has been fenced.
+    Fence,
     /// The right was here already.
     Own,
 }
@@ -108,6 +116,8 @@ pub struct LeadRequest {
     lives: bool,
     /// The peer may have been lost long ago: this process did not run for a while, or nobody has measured its silence.
     late: bool,
+    /// `None` unless fencing takes the place of a quorum.
+    fence: Option<FenceWait>,
 }
 
 impl LeadRequest {
@@ -132,12 +142,23 @@ impl LeadRequest {
             pongs: None,
             lives: false,
             late,
+            fence: None,
         }
+    }
+
+    /// Makes a request without a quorum depend on fencing. `delay` is this node's fencing delay,
+    /// and `since_contact` a lower bound of the time since the last contact with the peer.
+    pub fn with_fencing(mut self, delay: Duration, since_contact: Duration) -> LeadRequest {
+        self.fence = Some(FenceWait::new(delay, since_contact, self.since));
+        self
     }
 
     /// The same question from the beginning, and late: that others have not answered meanwhile means nothing.
     pub fn anew_and_late(&self, now: Moment) -> LeadRequest {
-        LeadRequest::new(self.kind, self.profile, self.question.clone(), now, true)
+        LeadRequest {
+            fence: self.fence.map(|fence| fence.resumed(now)),
+            ..LeadRequest::new(self.kind, self.profile, self.question.clone(), now, true)
+        }
     }
 
     /// What is asked for.
@@ -164,7 +185,13 @@ impl LeadRequest {
             }
             AskEvent::Witness(reply) => self.heard_witness(now, &reply),
             AskEvent::Pong => self.heard_tiebreaker(now),
-            AskEvent::Lives => self.lives = true,
+            AskEvent::Lives => {
+                self.lives = true;
+                if let Some(fence) = &mut self.fence {
+                    fence.peer_reachable(now, &self.profile);
+                }
+            }
+            AskEvent::Fenced => self.fence.iter_mut().for_each(FenceWait::peer_fenced),
             AskEvent::Peer(..) | AskEvent::Tick => {}
         }
         let verdict = self.verdict(now);
@@ -190,7 +217,10 @@ impl LeadRequest {
                 })
             }
             Answer::No(LeadRefusal::Serving | LeadRefusal::Leads | LeadRefusal::Parted) => {
-                self.not_now = Some(now)
+                self.not_now = Some(now);
+                if let Some(fence) = &mut self.fence {
+                    fence.peer_refused(now);
+                }
             }
         }
     }
@@ -286,7 +316,11 @@ impl LeadRequest {
             (QuorumKind::Tiebreaker, _) if patient && self.tiebreaker_decides(now) => {
                 granted(Granter::Tiebreaker)
             }
-            (QuorumKind::None, _) if patient && !self.peer_says_no(now) => granted(Granter::Nobody),
+            (QuorumKind::None, _) if patient && !self.peer_says_no(now) => match self.fence {
+                None => granted(Granter::Nobody),
+                Some(fence) if fence.is_fenced() => granted(Granter::Fence),
+                Some(_) => None,
+            },
             _ => None,
         }
     }
@@ -306,7 +340,7 @@ impl LeadRequest {
         if ask_quorum {
             self.asked_quorum = Some(now);
             match self.kind {
-                QuorumKind::None => {}
+                QuorumKind::None => send.extend(self.fence_query(now).map(AskSend::Fence)),
                 QuorumKind::Tiebreaker => send.push(AskSend::Ping),
                 QuorumKind::Witness => {
                     let Candidate { node, replica, .. } = &self.question.from;
@@ -324,6 +358,13 @@ impl LeadRequest {
             }
         }
         send
+    }
+
+    fn fence_query(&self, now: Moment) -> Option<FenceQuery> {
+        let from = &self.question.from;
+        let fence = self.fence?;
+        (requirement(&from.replica) == Requirement::Fence)
+            .then(|| fence.query(now, &self.profile, from.serving))
     }
 
     /// A claim cannot be taken back, so one who does not serve asks the peer first; one who holds replies asks both.

@@ -5,6 +5,7 @@
 //! for good by [`consent`].
 
 mod ask;
+pub mod fence;
 pub mod lease;
 #[cfg(test)]
 mod tests;

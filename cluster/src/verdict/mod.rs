@@ -56,6 +56,10 @@ pub fn unwatched(module: &str, serves: bool) -> Verdict {
 type Judgement<'a> = (Case, Option<&'a OnNode>, Option<&'a OnNode>);
 
 fn mirror(module: &ModuleStatus) -> Judgement<'_> {
+    let is_blocked = |on: &&OnNode| on.reachable && on.reason_code == "fence_failed";
+    if let Some(node) = module.nodes.iter().find(is_blocked) {
+        return (Case::FenceFailed, Some(node), module.other(&node.node));
+    }
     let serving: Vec<&OnNode> = module.nodes.iter().filter(|on| on.serves()).collect();
     match serving.as_slice() {
         [node] => {
@@ -125,7 +129,10 @@ fn unserved(module: &ModuleStatus) -> Judgement<'_> {
                 "first_start" => pair(Case::FirstStart, on),
                 "split" | "unrelated" => pair(Case::Split, on),
                 "outdated" | "refused" if silent => pair(Case::Outdated, on),
-                "right_at_peer" | "power_cut" | "secondary_waits" | "may_lag" if silent => {
+                "right_at_peer" | "power_cut" | "secondary_waits" | "may_lag"
+                | "consent_needed"
+                    if silent =>
+                {
                     pair(Case::MayBeOutdated, on)
                 }
                 "inconsistent" | "unusable" => pair(Case::Incomplete, on),
@@ -310,7 +317,7 @@ impl Filler<'_> {
             _ if matches!(case, Case::PartlyUp | Case::AllDrained | Case::Down) => {
                 return self.idle();
             }
-            Some(trouble) if case != Case::Moving => trouble,
+            Some(trouble) if !matches!(case, Case::Moving | Case::FenceFailed) => trouble,
             _ => return on.reason.clone(),
         };
         // What the application said is no word about its directory.

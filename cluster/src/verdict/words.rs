@@ -64,6 +64,7 @@ cases! {
     MayBeOutdated
     Incomplete
     Split
+    FenceFailed
     PromotionWaits
     NewestStopped
     Waits
@@ -325,6 +326,13 @@ pub fn text(case: Case) -> Text {
             "{module} is down: {down}. Both nodes have changes that the other does not have.",
             "Nothing is lost yet. One side's changes have to give way; they are kept apart.",
             "Look at both. Then name the one whose changes stay: `understudy promote {module} --node NODE --accept split`.",
+        ),
+        Case::FenceFailed => (
+            Critical,
+            "fence_failed",
+            "{module} accepts no writes. On {node}, {why}.",
+            "{node} acknowledges nothing until {peer} is fenced or reachable again.",
+            "Repair the network or the fence device; fencing is retried automatically. If you have verified that {peer} is powered off, run `understudy fence confirm {peer}` on {node}.",
         ),
         Case::PromotionWaits => (
             Critical,

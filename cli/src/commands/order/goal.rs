@@ -17,7 +17,7 @@ use std::time::Duration;
 const SECOND_STEP: Duration = Duration::from_secs(30);
 
 /// Reasons of a node that waits and that nothing but an operator, or the other node's return, will end.
-const STUCK: [&str; 15] = [
+const STUCK: [&str; 16] = [
     "first_start",
     "split",
     "unrelated",
@@ -31,6 +31,7 @@ const STUCK: [&str; 15] = [
     "right_at_peer",
     "power_cut",
     "secondary_waits",
+    "consent_needed",
     "refused",
     "check_waits",
 ];

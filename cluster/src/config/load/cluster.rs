@@ -19,6 +19,8 @@ const WITNESS_PORT: u16 = 7409;
 const ETCD_PORT: u16 = 2379;
 /// Longest run of a fencing command, unless given.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The default of `[fence] delay`: enough for a typical BMC to cut the power.
+const FENCE_DELAY: Duration = Duration::from_secs(5);
 
 pub(super) fn read(root: &Section<'_>, dir: &Path, digest: String) -> Option<Cluster> {
     load::schema(root);
@@ -480,10 +482,14 @@ fn fence(section: &Section<'_>, dir: &Path) -> Option<Fence> {
     let timeout = section
         .get("timeout")
         .map_or(Some(FENCE_TIMEOUT), |value| value.duration(false));
+    let delay = section
+        .get("delay")
+        .map_or(Some(FENCE_DELAY), |value| value.duration(true));
     section.finish();
     Some(Fence {
         command: program?,
         timeout: timeout?,
+        delay: delay?,
     })
 }
 

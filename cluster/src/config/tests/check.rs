@@ -71,6 +71,21 @@ fn a_sound_machine_has_no_findings() {
 }
 
 #[test]
+fn unsuitable_fence_times_are_reported() {
+    let folder = Folder::new();
+    let _data = Removed(sound(&folder, 64));
+    let base = std::fs::read_to_string(folder.path().join("cluster.toml")).unwrap();
+    let findings = |keys: &str| {
+        let text = format!("{base}[fence]\ncommand = [\"/bin/true\"]\n{keys}");
+        folder.write("cluster.toml", &text);
+        told(&folder).join("\n")
+    };
+    assert_eq!(findings(""), "");
+    assert!(findings("delay = \"0s\"").contains("power each other off"));
+    assert!(findings("delay = \"30s\"").contains("raise [times] hold"));
+}
+
+#[test]
 fn the_nodes_of_this_machine() {
     let folder = Folder::new();
     folder.write("cluster.toml", &cluster_text(2, (1, 2, 3)));

@@ -210,7 +210,8 @@ http = { tls_port = 7443, certificate = "tls.pem", key = "tls.key", token_file =
         cluster.fence,
         Some(Fence {
             command,
-            timeout: s(10)
+            timeout: s(10),
+            delay: s(5)
         })
     );
     assert_eq!(

@@ -2,14 +2,14 @@
 
 use super::super::mailbox::{AddressOrder, Mail, QuorumNews};
 use super::{Asking, END_PRIMARY, END_SECONDARY, FORCE_WITNESS, Mirror};
-use crate::config::{Fence, LostAddress};
+use crate::arbiter::PeerLoss;
+use crate::config::LostAddress;
 use crate::controller::{Effect, Input, Promotion, Purpose, Session};
 use crate::engine::{BeginSpec, RoleSpec};
 use crate::failover::{Event, Phase};
 use crate::heartbeat::Presence;
 use crate::module::CallContext;
 use crate::module::application::ApplicationRunner;
-use crate::module::process::Plan;
 use crate::net::Message;
 use crate::quorum::lease::LeaseMessage;
 use crate::quorum::witness::{Reply, WitnessRequest};
@@ -110,6 +110,7 @@ impl Mirror {
                         inputs.push_back(Input::RightStays(session));
                     }
                 }
+                self.guard();
             }
             Effect::Overrule(generation) => self.overrule_witness(generation),
             Effect::Say(session, word) => self.say(session, word),
@@ -157,8 +158,8 @@ impl Mirror {
         if accepted {
             self.overrule_witness(generation);
         }
-        if fence && !self.fence_peer() {
-            return Err("the other node could not be fenced".into());
+        if fence {
+            self.fence_peer()?;
         }
         let missing = self.module.replicate.iter().find_map(|replicate| {
             let missing = replicate
@@ -275,15 +276,21 @@ impl Mirror {
             lives: lives.clone(),
         });
         let (arbiter, mailbox) = (
-            self.node.arbiter(&self.module.name, self.peer),
+            self.node
+                .arbiter(&self.module.name, self.peer)
+                .with_fencer(self.fencer.clone()),
             self.mailbox.clone(),
         );
+        let loss = PeerLoss {
+            is_late: late,
+            since_contact: self.controller.since_contact(self.node.now()),
+        };
         let asked = std::thread::Builder::new()
             .name("ask".into())
             .spawn(move || {
                 use std::sync::atomic::Ordering::SeqCst;
                 let verdict =
-                    arbiter.decide(set, party, next, late, &|| lives.load(SeqCst), &|| {
+                    arbiter.decide(set, party, next, loss, &|| lives.load(SeqCst), &|| {
                         cancel.load(SeqCst)
                     });
                 let _ = mailbox.send(Mail::Asked(number, verdict));
@@ -293,21 +300,6 @@ impl Mirror {
             tracing::error!(module = self.module.name, %why, "nobody can be asked");
             inputs.push_back(Input::Event(Event::HeldTooLong));
         }
-    }
-
-    /// True: it is off, or no command is configured that switches it off.
-    fn fence_peer(&self) -> bool {
-        let Some(fence) = &self.node.cluster.fence else {
-            return true;
-        };
-        let peer = self.node.cluster.name_of(self.peer).to_owned();
-        let fenced = run_fence(fence, &self.module.name, &peer);
-        let (text, code) = match &fenced {
-            Ok(()) => (format!("{peer} was fenced"), "peer_fenced"),
-            Err(why) => (format!("{peer} could not be fenced: {why}"), "fence_failed"),
-        };
-        self.status_store.note(&self.module.name, &text, code);
-        fenced.is_ok()
     }
 
     fn overrule_witness(&mut self, next: Generation) {
@@ -465,18 +457,4 @@ pub fn wanted(address: &crate::config::VirtualIp) -> Wanted {
         },
         reset_connections: address.reset_connections,
     }
-}
-
-/// Runs it. An error is why the other node may still be on.
-pub fn run_fence(fence: &Fence, module: &str, node: &str) -> Result<(), String> {
-    let environment = vec![
-        ("UNDERSTUDY_NODE".to_owned(), node.to_owned()),
-        ("UNDERSTUDY_MODULE".to_owned(), module.to_owned()),
-    ];
-    let plan = Plan {
-        command: fence.command.iter().map(Into::into).collect(),
-        environment,
-        folder: "/".into(),
-    };
-    plan.must(&plan.name(), fence.timeout)
 }

@@ -84,6 +84,7 @@ impl Mirror {
             replication_addresses: node.addresses_of(self.peer, |network| network.replication),
             key_file: node.cluster.key_file.clone(),
             quorum: node.quorum(),
+            fence: node.cluster.arbitrating_fence().cloned(),
             profile: node.cluster.profile,
             directory: replicate.directory.clone(),
             exclude: replicate.exclude.clone(),
@@ -108,8 +109,13 @@ impl Mirror {
 
     /// Engines that live since before the quorum of now have to ask it as well.
     fn tell_quorum(&self) {
+        let fence = self.node.cluster.arbitrating_fence();
         for engine in self.module.engines() {
-            match self.node.home.tell_quorum(&engine, &self.node.quorum()) {
+            match self
+                .node
+                .home
+                .tell_quorum(&engine, &self.node.quorum(), fence)
+            {
                 Err(why) if why.kind() != std::io::ErrorKind::NotFound => {
                     tracing::warn!(engine, %why, "if it runs, it asks the quorum that it was started with until the next swap");
                 }

@@ -13,6 +13,7 @@
 mod data;
 mod effects;
 mod engine;
+mod fence;
 mod mail;
 mod scripted;
 mod stale;
@@ -32,6 +33,7 @@ use crate::daemon::mailbox::{Snapshot, checks_shown};
 use crate::daemon::quorum_poller::QuorumPoller;
 use crate::engine::Group;
 use crate::failover::{Culprit, Event, Machine, Phase, Policy, Readiness, State, Step};
+use crate::fencer::Fencer;
 use crate::heartbeat::Presence;
 use crate::module::application::ApplicationRunner;
 use crate::module::checks::{Alike, CheckLines, Checks};
@@ -81,6 +83,10 @@ pub struct Mirror {
     view: Option<View>,
     counter: u64,
     asking: Option<Asking>,
+    /// `None` unless fencing takes the place of a quorum.
+    fencer: Option<Arc<Fencer>>,
+    /// The last contact with the peer, while a request may depend on fencing.
+    fence_contact: Option<crate::Moment>,
     /// Whoever waits for the answer to the peer's question.
     answering: Option<Sender<Option<Answer>>>,
     configuration: Configuration,
@@ -162,6 +168,11 @@ impl Mirror {
             view: None,
             counter: 0,
             asking: None,
+            fencer: node.cluster.arbitrating_fence().map(|fence| {
+                let peer = (peer, node.cluster.name_of(peer));
+                Fencer::new(fence.clone(), &node.home.run, &module.name, node.me, peer)
+            }),
+            fence_contact: None,
             answering: None,
             configuration: Configuration::default(),
             app,
@@ -225,6 +236,7 @@ impl Mirror {
     fn tick(&mut self) {
         self.compare_configuration();
         self.watch_quorum();
+        self.watch_fence();
         self.drive(Input::Tick);
         self.guard_units();
     }
@@ -334,6 +346,7 @@ impl Mirror {
 pub fn policy(node: &Node, module: &Module) -> Policy {
     let kind = node.quorum().kind();
     let mut policy = Policy::new(kind, node.cluster.profile);
+    policy.arbitrates_by_fencing = node.cluster.arbitrating_fence().is_some();
     policy.lags = module.ack == Ack::Async;
     policy.preferred = module.preferred;
     policy.failback = module.failback;

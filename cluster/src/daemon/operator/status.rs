@@ -147,7 +147,7 @@ fn quorum(node: &Node) -> api::QuorumStatus {
     api::QuorumStatus {
         kind: quorum.name().into(),
         words: quorum.words().into(),
-        meant: Some(node.cluster.quorum.is_some()),
+        meant: Some(node.cluster.quorum.is_some() || node.cluster.fence.is_some()),
     }
 }
 

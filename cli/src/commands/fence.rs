@@ -1,0 +1,64 @@
+//! `understudy fence`. It needs no daemon, because an engine may wait for fencing without one.
+
+use crate::args::{FenceArgs, FenceCommand, Global};
+use crate::{node, output};
+use cluster::config::{Problem, load_cluster};
+use cluster::fencer;
+use fsrepl::node::options::Outcome;
+use fsrepl::report::{Failure, FailureKind};
+use serde_json::json;
+
+pub fn run(args: &FenceArgs, global: &Global) -> Outcome {
+    let FenceCommand::Confirm {
+        node: name,
+        dry_run,
+    } = &args.command;
+    let fail = |kind, cause: &str, hint: &str| {
+        Failure::new(
+            kind,
+            format!("cannot confirm that {name} is off"),
+            cause,
+            hint,
+        )
+    };
+    let cluster = load_cluster(&global.config).map_err(|problems| {
+        let hint = "run `understudy config check`";
+        fail(FailureKind::Usage, &Problem::first(&problems), hint)
+    })?;
+    if cluster.arbitrating_fence().is_none() {
+        let cause = "the command applies only to a cluster with [fence] and without a quorum";
+        return Err(fail(FailureKind::Usage, cause, "see `understudy status`"));
+    }
+    let Some(peer) = cluster.nodes.iter().find(|peer| peer.name == *name) else {
+        let hint = "use a name from cluster.toml";
+        return Err(fail(FailureKind::Usage, "there is no such node", hint));
+    };
+    let is_reachable = node::status(global, None).is_ok_and(|status| {
+        let mut nodes = status.nodes.iter();
+        nodes.any(|node| node.node == *name && node.reachable)
+    });
+    if is_reachable {
+        let hint = "power it off, then run this command on the other node";
+        return Err(fail(FailureKind::Refused, "it is running", hint));
+    }
+    if !dry_run {
+        fencer::confirm(&global.run, peer.id).map_err(|err| {
+            let hint = format!("check that {} is writable", global.run.display());
+            fail(FailureKind::Failed, &err.to_string(), &hint)
+        })?;
+    }
+    output::line(&if global.json {
+        json!({
+            "schema": output::SCHEMA,
+            "event": "fence_confirmed",
+            "node": name,
+            "dry_run": dry_run,
+        })
+        .to_string()
+    } else if *dry_run {
+        format!("{name} would count as fenced until it is reachable again")
+    } else {
+        format!("{name} counts as fenced until it is reachable again")
+    });
+    Ok(())
+}

@@ -1,0 +1,68 @@
+//! The controller's part in fencing without a quorum; see [`crate::quorum::fence`].
+
+use super::{Controller, Effect, Input};
+use crate::Moment;
+use crate::failover::{Event, Phase, Step};
+use crate::heartbeat::Presence;
+use crate::quorum::fence::may_reclaim_lease;
+use crate::replica::Right;
+use std::time::Duration;
+
+impl Controller {
+    /// Returns how long ago the peer was last known to be running. Only a fence that was started
+    /// within this time has removed the peer that this module last replicated with.
+    pub fn since_contact(&self, now: Moment) -> Duration {
+        if self.machine.presence() == Presence::Heard {
+            return Duration::ZERO;
+        }
+        now.saturating_sub(self.last_contact.unwrap_or(now))
+    }
+
+    /// Updates the time of the last contact. Must be called before `input` is applied.
+    pub(super) fn track_contact(&mut self, input: &Input) {
+        let view = self.machine.view();
+        let contact = match input {
+            Input::Event(Event::Presence(Presence::Lost)) if view.presence == Presence::Heard => {
+                self.now.saturating_sub(view.policy.profile.promote)
+            }
+            Input::Event(Event::Presence(Presence::Heard)) => self.now,
+            // Engines can begin a session while the daemons exchange no heartbeats.
+            Input::Stored(stored) if stored.session != self.stored.session => self.now,
+            _ => self.last_contact.unwrap_or(self.now),
+        };
+        self.last_contact = self.last_contact.max(Some(contact));
+    }
+
+    /// Returns true if the promotion that `step` begins must run the fence agent first.
+    pub(super) fn must_fence_before(&self, step: &Step) -> bool {
+        let presence = self.machine.presence();
+        if self.machine.view().policy.arbitrates_by_fencing {
+            if self.accepted {
+                return presence != Presence::Heard;
+            }
+            // A request is granted only after any fencing that it needs.
+            if step.from == Phase::Asking {
+                return false;
+            }
+        }
+        presence == Presence::Lost
+    }
+
+    /// Takes the failover lease back after a clean stop, with one attempt per session.
+    pub(super) fn reclaim_lease(&mut self) {
+        let view = self.machine.view();
+        let is_due = view.policy.arbitrates_by_fencing
+            && matches!(view.phase, Phase::Stopped | Phase::Waiting)
+            && !self.engine
+            && self.reclaimed != self.stored.session
+            && view
+                .peer
+                .as_ref()
+                .is_some_and(|peer| may_reclaim_lease(&self.stored.replica, &peer.party.replica));
+        if let Some(session) = self.stored.session.filter(|_| is_due) {
+            self.reclaimed = Some(session);
+            self.effects
+                .push(Effect::MoveRight(Right::Here, session, Vec::new()));
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Fencing on behalf of one module, and its result in the module's status and log.
+
+use super::Mirror;
+use crate::failover::Event;
+use crate::fencer::{FenceStatus, run_agent};
+
+impl Mirror {
+    /// Fences the peer before a promotion, if an agent is configured, and waits for the result.
+    pub(super) fn fence_peer(&mut self) -> Result<(), String> {
+        let Some(config) = &self.node.cluster.fence else {
+            return Ok(());
+        };
+        let peer = self.node.cluster.name_of(self.peer).to_owned();
+        let result = match &self.fencer {
+            Some(fencer) => fencer
+                .fence_now(self.controller.since_contact(self.node.now()))
+                .map_err(|err| {
+                    format!(
+                        "{err}; if {peer} is powered off, run `understudy fence confirm {peer}` \
+                         and repeat the command"
+                    )
+                }),
+            None => run_agent(config, &self.module.name, &peer),
+        };
+        match result {
+            Ok(()) => {
+                self.log_fenced();
+                Ok(())
+            }
+            Err(err) => {
+                let text = format!("{peer} could not be fenced: {err}");
+                self.status_store
+                    .note(&self.module.name, &text, "fence_failed");
+                Err(text)
+            }
+        }
+    }
+
+    /// Reports the result of the fencing that this module waits for, whichever process runs it.
+    pub(super) fn watch_fence(&mut self) {
+        let Some(fencer) = &self.fencer else {
+            return;
+        };
+        let is_suspended = self
+            .view
+            .as_ref()
+            .is_some_and(|view| view.holding.is_some());
+        let is_waiting = is_suspended || self.asking.is_some();
+        let now = self.node.now();
+        // Going alone counts as a contact, so the start of the wait has to be remembered.
+        let contact = now.saturating_sub(self.controller.since_contact(now));
+        let awaited = std::mem::replace(&mut self.fence_contact, is_waiting.then_some(contact));
+        let Some(contact) = self.fence_contact.or(awaited) else {
+            return;
+        };
+        match fencer.status(now.saturating_sub(contact)) {
+            Some(FenceStatus::Failed(err)) if is_waiting => self.feed(Event::FenceFailed(err)),
+            Some(FenceStatus::Fenced) if !is_waiting => self.log_fenced(),
+            _ => {}
+        }
+    }
+
+    fn log_fenced(&mut self) {
+        self.fence_contact = None;
+        let text = format!("{} was fenced", self.node.cluster.name_of(self.peer));
+        self.status_store
+            .note(&self.module.name, &text, "peer_fenced");
+    }
+}

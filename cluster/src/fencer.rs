@@ -1,0 +1,263 @@
+//! Runs the fence agent, once per node (ADR 64).
+//!
+//! Engines fence without their daemon, so the processes of a node share their state through files
+//! in the run directory (docs/formats.md). [`crate::quorum::fence`] makes the decisions.
+
+use crate::config::Fence;
+use crate::module::process::Plan;
+use crate::quorum::fence::{self, Attempt, AttemptState, FenceQuery, FenceStep};
+use crate::{Moment, NodeId};
+use fsrepl::node::offline::boot_now;
+use parking_lot::Mutex;
+use rustix::time::{ClockId, clock_gettime};
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The version of [`Record`].
+const SCHEMA: u64 = 1;
+/// The extension of the file that holds the latest run of the agent.
+const AGENT: &str = "json";
+/// The extension of the file that holds the operator's confirmation. It is a separate file so that
+/// a failing agent cannot overwrite it.
+const CONFIRMED: &str = "confirmed";
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Record {
+    schema: u64,
+    /// The boot whose monotonic clock the times refer to.
+    boot: String,
+    attempt: Attempt,
+    /// The error of the latest attempt that has ended.
+    error: Option<String>,
+}
+
+impl Record {
+    fn new(attempt: Attempt, error: Option<String>) -> Record {
+        Record {
+            schema: SCHEMA,
+            boot: boot_now(),
+            attempt,
+            error,
+        }
+    }
+
+    /// Returns `None` if the file is missing, damaged, or from another boot or version.
+    fn read(path: &Path) -> Option<Record> {
+        let record: Record = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
+        (record.schema == SCHEMA && record.boot == boot_now()).then_some(record)
+    }
+
+    /// Replaces the file atomically. It is not flushed, because it is void after a reboot.
+    fn write(&self, path: &Path) -> io::Result<()> {
+        let temporary = path.with_extension(format!("{}.new", uuid::Uuid::new_v4()));
+        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        fs::write(&temporary, serde_json::to_vec(self)?)
+            .and_then(|()| fs::rename(&temporary, path))
+            .inspect_err(|_| drop(fs::remove_file(&temporary)))
+    }
+}
+
+/// The result of fencing since the last contact with the peer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FenceStatus {
+    /// The agent has succeeded, or the operator has confirmed that the peer is off.
+    Fenced,
+    /// The agent has failed with this error.
+    Failed(String),
+}
+
+/// Fences the peer of one module.
+#[derive(Debug)]
+pub struct Fencer {
+    config: Fence,
+    run: PathBuf,
+    module: String,
+    local: NodeId,
+    peer: NodeId,
+    peer_name: String,
+    /// This instance's latest attempt, so that fencing also works with a full run directory.
+    latest: Mutex<Option<Record>>,
+}
+
+impl Fencer {
+    /// Creates a fencer that shares its results with all others that use the directory `run`.
+    pub fn new(
+        config: Fence,
+        run: &Path,
+        module: &str,
+        local: NodeId,
+        (peer, peer_name): (NodeId, &str),
+    ) -> Arc<Fencer> {
+        Arc::new(Fencer {
+            config,
+            run: run.to_owned(),
+            module: module.to_owned(),
+            local,
+            peer,
+            peer_name: peer_name.to_owned(),
+            latest: Mutex::default(),
+        })
+    }
+
+    /// Returns the delay that applies to this node.
+    pub fn delay(&self) -> Duration {
+        fence::delay_of(self.local, self.peer, self.config.delay)
+    }
+
+    /// Returns true if the peer is fenced. Otherwise starts the agent in the background if it is
+    /// due. Never waits for the agent or for another process.
+    pub fn poll(self: &Arc<Self>, query: FenceQuery) -> bool {
+        // The query's age refers to this moment, however long the files take to read.
+        let now = monotonic_now();
+        if self.is_confirmed(query.since_contact, now) {
+            return true;
+        }
+        let lock = self.open_lock();
+        // After any other error the agent may run twice, which is better than not at all.
+        if let Ok(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock) {
+            return false;
+        }
+        let step = fence::next_step(self.read_latest().map(|record| record.attempt), query, now);
+        if step == FenceStep::Run {
+            let (fencer, started) = (self.clone(), self.begin_attempt());
+            let spawned = std::thread::Builder::new()
+                .name("fence".into())
+                .spawn(move || drop(fencer.complete_attempt(started)));
+            if let Err(err) = spawned {
+                self.end_attempt(started, Some(format!("failed to start a thread: {err}")));
+            }
+        }
+        // A child that is being forked shares the descriptor, so closing it would not be enough.
+        drop(lock.and_then(|lock| lock.unlock()));
+        step == FenceStep::Fenced
+    }
+
+    /// Fences the peer for an `--accept` override and waits for the result. An earlier run of the
+    /// agent does not count, because the peer may since have rebooted and started the module.
+    pub fn fence_now(&self, since_contact: Duration) -> Result<(), String> {
+        if self.is_confirmed(since_contact, monotonic_now()) {
+            return Ok(());
+        }
+        self.complete_attempt(self.begin_attempt())
+    }
+
+    /// Returns the result of fencing within the last `since_contact`, if there is one.
+    pub fn status(&self, since_contact: Duration) -> Option<FenceStatus> {
+        let now = monotonic_now();
+        if self.is_confirmed(since_contact, now) {
+            return Some(FenceStatus::Fenced);
+        }
+        let record = self
+            .read_latest()
+            .filter(|record| now.saturating_sub(record.attempt.started) <= since_contact)?;
+        match record.attempt.state {
+            AttemptState::Succeeded => Some(FenceStatus::Fenced),
+            _ => record.error.map(FenceStatus::Failed),
+        }
+    }
+
+    fn is_confirmed(&self, since_contact: Duration, now: Moment) -> bool {
+        let record = Record::read(&state_file(&self.run, self.peer, CONFIRMED));
+        let query = FenceQuery {
+            since_contact,
+            may_run: false,
+        };
+        fence::next_step(record.map(|record| record.attempt), query, now) == FenceStep::Fenced
+    }
+
+    fn open_lock(&self) -> io::Result<File> {
+        let path = state_file(&self.run, self.peer, "lock");
+        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        File::options().create(true).append(true).open(path)
+    }
+
+    fn read_latest(&self) -> Option<Record> {
+        let shared = Record::read(&state_file(&self.run, self.peer, AGENT));
+        // On a tie the last element wins, and the copy in memory is never the older one.
+        [shared, self.latest.lock().clone()]
+            .into_iter()
+            .flatten()
+            .max_by_key(|record| record.attempt.started)
+    }
+
+    fn store(&self, record: Record) {
+        if let Err(err) = record.write(&state_file(&self.run, self.peer, AGENT)) {
+            tracing::warn!(%err, "failed to share the fencing state; the agent may run again");
+        }
+        *self.latest.lock() = Some(record);
+    }
+
+    fn begin_attempt(&self) -> Moment {
+        let started = monotonic_now();
+        let state = AttemptState::Running {
+            deadline: started + self.config.timeout,
+        };
+        // The error of a failed attempt stays in the status while its retry runs.
+        let error = self
+            .read_latest()
+            .and_then(|record| match record.attempt.state {
+                AttemptState::Failed { ended } if started < ended + fence::RETRY_INTERVAL * 2 => {
+                    record.error
+                }
+                _ => None,
+            });
+        self.store(Record::new(Attempt { started, state }, error));
+        started
+    }
+
+    fn complete_attempt(&self, started: Moment) -> Result<(), String> {
+        tracing::warn!(peer = self.peer_name, "fencing the peer");
+        let result = run_agent(&self.config, &self.module, &self.peer_name);
+        self.end_attempt(started, result.clone().err());
+        result
+    }
+
+    fn end_attempt(&self, started: Moment, error: Option<String>) {
+        let state = if let Some(err) = &error {
+            tracing::error!(peer = self.peer_name, err, "failed to fence the peer");
+            AttemptState::Failed {
+                ended: monotonic_now(),
+            }
+        } else {
+            tracing::warn!(peer = self.peer_name, "the peer is fenced");
+            AttemptState::Succeeded
+        };
+        self.store(Record::new(Attempt { started, state }, error));
+    }
+}
+
+/// Records the operator's statement that `peer` is powered off. It counts like a successful run
+/// of the agent until the next contact with the peer.
+pub fn confirm(run: &Path, peer: NodeId) -> io::Result<()> {
+    let attempt = Attempt {
+        started: monotonic_now(),
+        state: AttemptState::Succeeded,
+    };
+    Record::new(attempt, None).write(&state_file(run, peer, CONFIRMED))
+}
+
+/// Runs the agent against `node` and waits for it. An error means that the node may still be on.
+pub fn run_agent(config: &Fence, module: &str, node: &str) -> Result<(), String> {
+    let plan = Plan {
+        command: config.command.iter().map(Into::into).collect(),
+        environment: vec![
+            ("UNDERSTUDY_NODE".to_owned(), node.to_owned()),
+            ("UNDERSTUDY_MODULE".to_owned(), module.to_owned()),
+        ],
+        folder: "/".into(),
+    };
+    plan.must(&plan.name(), config.timeout)
+}
+
+fn state_file(run: &Path, peer: NodeId, extension: &str) -> PathBuf {
+    run.join(format!("node/fence-{}.{extension}", peer.0))
+}
+
+/// Returns the clock behind `Instant`, as a value that other processes can compare.
+fn monotonic_now() -> Moment {
+    Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default()
+}

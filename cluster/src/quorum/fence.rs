@@ -1,0 +1,305 @@
+//! Fencing as the arbiter of a cluster that has no quorum (ADR 64).
+//!
+//! Two rules keep a single history:
+//!
+//! 1. A node that needs permission to continue alone, and gets no response from its peer, powers
+//!    the peer off first.
+//! 2. A node that has rebooted since it was last in sync may have been fenced. It neither fences
+//!    nor continues without its peer's consent.
+//!
+//! Timing only selects the survivor. If both nodes fence each other, both are off and no
+//! acknowledged write is lost.
+
+use crate::heartbeat::Profile;
+use crate::replica::{Data, Replica, Right, Role};
+use crate::{Moment, NodeId};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// The pause between a failed run of the fence agent and the next run on the same node.
+pub const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What a replica needs before it may continue without a peer that does not respond.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Requirement {
+    /// Nothing: the peer has durably recorded that it may not be promoted.
+    Nothing,
+    /// The peer must be fenced.
+    Fence,
+    /// The peer may have continued alone, so only its consent or the operator can decide.
+    Consent,
+}
+
+/// Returns what `replica` needs before it may continue alone.
+pub fn requirement(replica: &Replica) -> Requirement {
+    match replica.right {
+        Right::Here => Requirement::Nothing,
+        Right::Quorum if !replica.rebooted && !is_released_secondary(replica) => Requirement::Fence,
+        Right::Quorum | Right::Peer => Requirement::Consent,
+    }
+}
+
+/// Returns true for a secondary whose primary ended the session cleanly. Such a secondary never
+/// continues without consent, which [`may_reclaim_lease`] relies on.
+fn is_released_secondary(replica: &Replica) -> bool {
+    replica.role != Role::Primary && replica.clean
+}
+
+/// Returns true if a stopped primary may take the failover lease back, so that it can start later
+/// without fencing a peer that was shut down in the meantime.
+///
+/// The primary's own `clean` flag is no evidence, because it is also set when the secondary never
+/// received the end of the session.
+pub fn may_reclaim_lease(local: &Replica, peer: &Replica) -> bool {
+    local.role == Role::Primary
+        && local.data == Data::Uptodate
+        && local.right == Right::Quorum
+        && local.current == peer.current
+        && is_released_secondary(peer)
+}
+
+/// Returns the part of the configured delay that applies to `local`: all of it on the node that is
+/// listed later, and none on the other. It does not depend on the module, so all modules agree on
+/// the survivor.
+pub fn delay_of(local: NodeId, peer: NodeId, configured: Duration) -> Duration {
+    if local > peer {
+        configured
+    } else {
+        Duration::ZERO
+    }
+}
+
+/// Returns the longest time for which a primary's I/O is suspended until one run of the agent
+/// against a silent peer has ended.
+pub fn longest_suspension(profile: &Profile, delay: Duration, timeout: Duration) -> Duration {
+    silence_needed(profile, delay, true) + timeout
+}
+
+/// Returns how long a request waits for a sign of life before it may run the agent.
+///
+/// A primary begins its request after `degrade` and a secondary after `promote`, so both reach the
+/// end of this wait at the same time. A primary whose connection was reset begins `degrade`
+/// earlier, which must not shorten the delay.
+fn silence_needed(profile: &Profile, delay: Duration, is_serving: bool) -> Duration {
+    match (is_serving, delay.is_zero()) {
+        (true, true) => profile.promote,
+        (true, false) => profile.promote + profile.degrade + delay,
+        (false, _) => profile.degrade + delay,
+    }
+}
+
+/// A query to the fencing state that all modules of a node share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FenceQuery {
+    /// A lower bound of the time since the last contact with the peer. Older results do not count.
+    pub since_contact: Duration,
+    /// Whether the agent may be run if no result counts.
+    pub may_run: bool,
+}
+
+/// The fencing state of one [`super::LeadRequest`].
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FenceWait {
+    delay: Duration,
+    began: Moment,
+    /// The time without contact before `began`.
+    earlier_silence: Duration,
+    last_seen: Option<Moment>,
+    /// When this process last resumed after a pause, which is not silence of the peer.
+    listening_since: Moment,
+    is_fenced: bool,
+}
+
+impl FenceWait {
+    pub(super) fn new(delay: Duration, earlier_silence: Duration, now: Moment) -> FenceWait {
+        FenceWait {
+            delay,
+            began: now,
+            earlier_silence,
+            last_seen: None,
+            listening_since: now,
+            is_fenced: false,
+        }
+    }
+
+    pub(super) fn resumed(self, now: Moment) -> FenceWait {
+        FenceWait {
+            listening_since: now,
+            ..self
+        }
+    }
+
+    /// Records that the peer has refused the request. Such a peer is never fenced.
+    pub(super) fn peer_refused(&mut self, now: Moment) {
+        self.last_seen = Some(now);
+        self.is_fenced = false;
+    }
+
+    /// Records that the peer is reachable. This defers fencing for a quarter of `hold` at most: a
+    /// peer with a failed disk can never record its consent, and must not stop the service.
+    pub(super) fn peer_reachable(&mut self, now: Moment, profile: &Profile) {
+        if now.saturating_sub(self.began) < profile.hold / 4 {
+            self.peer_refused(now);
+        }
+    }
+
+    pub(super) fn peer_fenced(&mut self) {
+        self.is_fenced = true;
+    }
+
+    pub(super) fn is_fenced(&self) -> bool {
+        self.is_fenced
+    }
+
+    pub(super) fn query(&self, now: Moment, profile: &Profile, is_serving: bool) -> FenceQuery {
+        let silence = now.saturating_sub(self.last_seen.unwrap_or(self.began));
+        FenceQuery {
+            since_contact: match self.last_seen {
+                Some(_) => silence,
+                None => silence + self.earlier_silence,
+            },
+            may_run: silence >= silence_needed(profile, self.delay, is_serving)
+                && now.saturating_sub(self.listening_since) >= profile.degrade,
+        }
+    }
+}
+
+/// One run of the fence agent. Times are those of a clock that all processes of the node share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attempt {
+    /// When the agent was started.
+    pub started: Moment,
+    /// How far it has come.
+    pub state: AttemptState,
+}
+
+/// The progress of an [`Attempt`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AttemptState {
+    /// The agent is running, or the process that started it has died.
+    Running {
+        /// When the agent's timeout expires.
+        deadline: Moment,
+    },
+    /// The peer was off at some time after the start.
+    Succeeded,
+    /// The agent failed or timed out.
+    Failed {
+        /// When it ended.
+        ended: Moment,
+    },
+}
+
+/// What a node does about a [`FenceQuery`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FenceStep {
+    /// Report that the peer is fenced.
+    Fenced,
+    /// Start the agent.
+    Run,
+    /// Do nothing until the next query.
+    Wait,
+}
+
+/// Decides on `query`, given the node's latest attempt.
+///
+/// A success counts only if the agent was *started* after the last contact. Its end proves
+/// nothing, because the peer may reboot and resynchronise before a slow agent exits.
+pub fn next_step(latest: Option<Attempt>, query: FenceQuery, now: Moment) -> FenceStep {
+    if let Some(Attempt { started, state }) = latest {
+        match state {
+            AttemptState::Succeeded if now.saturating_sub(started) <= query.since_contact => {
+                return FenceStep::Fenced;
+            }
+            AttemptState::Running { deadline } if now < deadline + RETRY_INTERVAL => {
+                return FenceStep::Wait;
+            }
+            AttemptState::Failed { ended } if now < ended + RETRY_INTERVAL => {
+                return FenceStep::Wait;
+            }
+            _ => {}
+        }
+    }
+    if query.may_run {
+        FenceStep::Run
+    } else {
+        FenceStep::Wait
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LAN: Profile = Profile::LAN;
+
+    fn secs(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn a_result_counts_only_if_the_agent_started_after_the_last_contact() {
+        let success = Some(Attempt {
+            started: secs(10),
+            state: AttemptState::Succeeded,
+        });
+        let query = |since_contact| FenceQuery {
+            since_contact,
+            may_run: true,
+        };
+        assert_eq!(
+            next_step(success, query(secs(11)), secs(20)),
+            FenceStep::Fenced
+        );
+        assert_eq!(next_step(success, query(secs(9)), secs(20)), FenceStep::Run);
+    }
+
+    #[test]
+    fn one_agent_runs_at_a_time_and_retries_are_spaced() {
+        let query = FenceQuery {
+            since_contact: secs(100),
+            may_run: true,
+        };
+        for state in [
+            AttemptState::Running { deadline: secs(12) },
+            AttemptState::Failed { ended: secs(12) },
+        ] {
+            let latest = Some(Attempt {
+                started: secs(10),
+                state,
+            });
+            assert_eq!(next_step(latest, query, secs(16)), FenceStep::Wait);
+            assert_eq!(next_step(latest, query, secs(17)), FenceStep::Run);
+        }
+    }
+
+    #[test]
+    fn a_reachable_peer_is_fenced_only_if_it_never_decides() {
+        let first_run = |refuses: bool| {
+            let mut wait = FenceWait::new(Duration::ZERO, Duration::ZERO, Moment::ZERO);
+            (0..LAN.hold.as_secs()).map(secs).find(|&now| {
+                if refuses {
+                    wait.peer_refused(now);
+                } else {
+                    wait.peer_reachable(now, &LAN);
+                }
+                wait.query(now, &LAN, true).may_run
+            })
+        };
+        assert_eq!(first_run(true), None);
+        assert_eq!(first_run(false), Some(secs(16)));
+    }
+
+    #[test]
+    fn the_delay_separates_the_nodes_in_every_profile_and_role() {
+        let delay = secs(5);
+        for profile in [Profile::FAST, LAN, Profile::VIRTUAL, Profile::WAN] {
+            let wait = |delay, is_serving| silence_needed(&profile, delay, is_serving);
+            let latest_undelayed = (profile.degrade + wait(Duration::ZERO, true))
+                .max(profile.promote + wait(Duration::ZERO, false));
+            let earliest_delayed = wait(delay, true).min(profile.promote + wait(delay, false));
+            assert_eq!(earliest_delayed, latest_undelayed + delay);
+        }
+    }
+}
