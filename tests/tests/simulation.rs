@@ -37,6 +37,48 @@ fn no_history_breaks_a_promise() {
     );
 }
 
+/// Histories with fencing instead of a quorum, in the full tier.
+const FENCING_HISTORIES: u64 = 6_000;
+
+/// Unlike the other clusters without a witness, these must never have two histories.
+#[test]
+fn fencing_without_a_quorum_loses_no_acknowledged_write() {
+    let first = rng::seed("fencing");
+    let simulator = Simulator::new(Bad::default());
+    for n in 0..testbed::cases_for_tier(FENCING_HISTORIES) {
+        let plan = Plan::with_fencing(first.wrapping_add(n));
+        if let Some(failure) = &simulator.play(&plan, Tell::Nothing).failure {
+            panic!("{}", simulator.explain(&plan, failure));
+        }
+    }
+}
+
+#[test]
+fn faulty_fencing_is_caught() {
+    let variants = [
+        Bad {
+            fence_agent_lies: true,
+            ..Bad::default()
+        },
+        Bad {
+            reuses_fence_result: true,
+            ..Bad::default()
+        },
+        Bad {
+            table: Some(bad::starts_after_being_fenced),
+            ..Bad::default()
+        },
+    ];
+    for variant in variants {
+        let simulator = Simulator::new(variant);
+        let loses_writes = |seed| {
+            let outcome = simulator.play(&Plan::with_fencing(seed), Tell::Nothing);
+            outcome.failure.is_some_and(|it| LOSES.contains(&it.rule))
+        };
+        assert!((0..CONTROLS).any(loses_writes), "not caught: {variant:?}");
+    }
+}
+
 /// Histories in which a known-bad variant has to be caught.
 const CONTROLS: u64 = 20_000;
 

@@ -11,6 +11,9 @@ use std::path::{Path, PathBuf};
 /// Members of an etcd that is the witness.
 pub const MEMBERS: usize = 3;
 
+/// The name of the fence agent that a scenario with `[fence]` installs in the lab's directory.
+pub const FENCE_AGENT: &str = "fence-agent";
+
 /// The words that scenarios change.
 #[derive(Clone, Debug)]
 pub struct Setup {
@@ -22,6 +25,8 @@ pub struct Setup {
     pub etcd: bool,
     /// An address on the hub that is pinged decides between isolated nodes.
     pub tiebreaker: bool,
+    /// The keys of `[fence]` other than `command`; `None` leaves the table out.
+    pub fence: Option<&'static str>,
     /// Times of the profile that are set, as in `[times]`.
     pub times: &'static str,
     /// The module returns to `a` by itself.
@@ -59,6 +64,7 @@ impl Setup {
         witness: false,
         etcd: false,
         tiebreaker: false,
+        fence: None,
         times: "",
         failback: false,
         small_disk: None,
@@ -186,6 +192,10 @@ fn cluster(setup: &Setup, places: &Places) -> String {
             "\n[quorum]\nkind = \"tiebreaker\"\naddress = \"{}\"\n",
             places.hub
         );
+    }
+    if let Some(keys) = setup.fence {
+        let agent = places.sick.join(FENCE_AGENT);
+        text += &format!("\n[fence]\ncommand = [\"{}\"]\n{keys}\n", agent.display());
     }
     if !setup.times.is_empty() {
         text += &format!("\n[times]\n{}\n", setup.times);

@@ -21,6 +21,10 @@ pub struct Bad {
     pub follower_forgets: bool,
     /// The witness grants claims and does not keep them.
     pub witness_forgets: bool,
+    /// The fence agent reports success without cutting the power.
+    pub fence_agent_lies: bool,
+    /// A fence result still counts after the peer has come back.
+    pub reuses_fence_result: bool,
     /// Another table.
     pub table: Option<fn(Vec<Row>) -> Vec<Row>>,
 }
@@ -57,6 +61,15 @@ pub fn leads_with_anything(mut rows: Vec<Row>) -> Vec<Row> {
         ]
         .contains(&row.code)
     });
+    rows
+}
+
+/// A node that may have been fenced starts without its peer.
+pub fn starts_after_being_fenced(mut rows: Vec<Row>) -> Vec<Row> {
+    for row in rows.iter_mut().filter(|row| row.code == "consent_needed") {
+        row.to = Some(Phase::Promoting);
+        row.actions = &[Action::CreateSet, Action::PromoteEngine];
+    }
     rows
 }
 

@@ -339,7 +339,7 @@ impl World {
         true
     }
 
-    fn step_ask(&mut self, node: usize, event: AskEvent) {
+    pub(super) fn step_ask(&mut self, node: usize, event: AskEvent) {
         let host = &mut self.hosts[node];
         let now = host.clock.moment(self.now);
         let Some(daemon) = &mut host.daemon else {
@@ -386,6 +386,7 @@ impl World {
                     },
                 ),
                 AskSend::Ping => self.send(node, THIRD, 0, Body::Ping { asker, run }),
+                AskSend::Fence(query) => self.poll_fence(node, asker, query),
             }
         }
     }
@@ -617,6 +618,10 @@ impl World {
             now,
             late,
         );
+        let since_contact = host.daemon.as_ref().map_or(Duration::ZERO, |daemon| {
+            daemon.controller.since_contact(now)
+        });
+        let ask = self.with_fencing(node, ask, since_contact);
         self.with_daemon(node, |daemon| daemon.ask = Some(ask));
         self.take_in_disk(node);
         self.step_ask(node, AskEvent::Tick);

@@ -5,6 +5,7 @@ use super::engine::Engine;
 use super::queue::Ms;
 use cluster::Moment;
 use cluster::replica::Identity;
+use cluster::quorum::fence::Attempt;
 use cluster::replica::Replica;
 use std::time::Duration;
 
@@ -126,6 +127,8 @@ pub(super) struct Host {
     /// The disk was put back: its own record cannot tell.
     pub doubtful: bool,
     pub addresses: bool,
+    /// The latest run of the fence agent in this boot.
+    pub fence: Option<Attempt>,
 }
 
 impl Host {
@@ -152,6 +155,7 @@ impl Host {
             die: None,
             doubtful: false,
             addresses: false,
+            fence: None,
         }
     }
 

@@ -11,6 +11,7 @@ pub mod bad;
 mod daemon;
 mod engine;
 mod faults;
+mod fence;
 mod host;
 mod ledger;
 mod log;

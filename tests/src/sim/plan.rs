@@ -239,6 +239,8 @@ pub(super) fn configs() -> Vec<Config> {
         failback: true,
         ..witness.policy
     };
+    let mut fencing = Config::short(QuorumKind::None);
+    fencing.policy.arbitrates_by_fencing = true;
     vec![
         witness,
         Config {
@@ -266,10 +268,44 @@ pub(super) fn configs() -> Vec<Config> {
             ahead: true,
             ..Config::short(QuorumKind::None)
         },
+        fencing,
+        Config {
+            durable: true,
+            networks: 1,
+            ..fencing
+        },
+        Config {
+            ahead: true,
+            ..fencing
+        },
     ]
 }
 
+/// The indexes in [`configs`] of the clusters that fence instead of asking a quorum.
+const FENCING_CONFIGS: [usize; 3] = [8, 9, 10];
+
 impl Plan {
+    /// Returns the faults of [`Plan::of`] plus two long outages, for a cluster that fences instead
+    /// of asking a quorum. No disk is restored from a snapshot, which only a witness can detect.
+    pub fn with_fencing(seed: u64) -> Plan {
+        let mut rng = Rng::new(seed ^ 0xfe_9ce);
+        let mut faults = Plan::of(seed).faults;
+        faults.retain(|(_, fault)| !matches!(fault, Fault::Off { put_back: true, .. }));
+        let partition = Fault::Cut {
+            networks: 3,
+            directions: 3,
+            length: 900 + rng.below(2500),
+        };
+        faults.push((rng.below(WINDOW), partition));
+        faults.push((WINDOW + rng.below(WINDOW), grave(&mut rng)));
+        faults.sort_by_key(|(at, _)| *at);
+        Plan {
+            seed,
+            config: rng.pick(&FENCING_CONFIGS),
+            faults,
+        }
+    }
+
     /// Of one seed.
     pub fn of(seed: u64) -> Plan {
         let mut rng = Rng::new(seed ^ 0x51_7e);

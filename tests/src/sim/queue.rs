@@ -142,6 +142,16 @@ pub(super) enum Happening {
         node: usize,
         boot: u32,
     },
+    /// A fence device cuts the power of `node`.
+    PowerSwitch {
+        node: usize,
+    },
+    AgentExits {
+        node: usize,
+        boot: u32,
+        started: cluster::Moment,
+        succeeds: bool,
+    },
     ThirdUp,
     LinkBack {
         change: u32,

@@ -128,6 +128,13 @@ impl World {
                     self.start_daemon(node);
                 }
             }
+            Happening::PowerSwitch { node } => self.switch_power(node),
+            Happening::AgentExits {
+                node,
+                boot,
+                started,
+                succeeds,
+            } => self.agent_exits(node, boot, started, succeeds),
             Happening::ThirdUp => {
                 self.log.story(self.now, "witness", || "is back".into());
                 self.third.up = true;
@@ -217,6 +224,7 @@ impl World {
         host.app.run = host.next_run();
         host.paused = [0; 3];
         host.addresses = false;
+        host.fence = None;
         let data = &mut host.disk.data;
         if loses {
             data.has = data.stable | data.has & chance;
@@ -266,6 +274,9 @@ impl World {
 
     /// Where nothing remembers, nodes that do not hear each other may both go on.
     pub fn may_part(&self) -> bool {
+        if self.config.policy.arbitrates_by_fencing && !self.accepted {
+            return false;
+        }
         let grace = self.config.policy.profile.promote.as_millis() as Ms * 10;
         let alive = |host: &Host| {
             host.up && host.daemon.is_some() && host.paused.iter().all(|&until| until <= self.now)

@@ -15,6 +15,7 @@ mod engine_killed;
 mod etcd;
 mod failback;
 mod farm;
+mod fencing;
 mod first_start;
 mod flapping;
 mod folder_full;

@@ -294,14 +294,14 @@ impl World {
             self.config.policy.profile,
             host.clock.moment(self.now),
         );
+        let since_contact = host
+            .engine
+            .as_ref()
+            .map_or(Moment::ZERO, |engine| engine.silence);
+        let request = LeadRequest::new(kind, profile, PeerQuestion { from, next }, now, false);
+        let request = self.with_fencing(node, request, since_contact);
         if let Some(primary) = self.primary(node) {
-            primary.ask = Some(LeadRequest::new(
-                kind,
-                profile,
-                PeerQuestion { from, next },
-                now,
-                false,
-            ));
+            primary.ask = Some(request);
         }
         self.tell(node);
         if self.bad.acks_before_grant {
@@ -310,7 +310,7 @@ impl World {
         self.engine_asks(node, AskEvent::Tick);
     }
 
-    pub(super) fn engine_asks(&mut self, node: usize, event: AskEvent) {
+    pub(in crate::sim) fn engine_asks(&mut self, node: usize, event: AskEvent) {
         let now = self.hosts[node].clock.moment(self.now);
         let Some(primary) = self.primary(node) else {
             return;

@@ -1,0 +1,105 @@
+//! The fence agent and the power switch behind it. The agent may fail or be slow, and the fenced
+//! node may boot again before the agent exits.
+
+use super::log::name;
+use super::queue::{Happening, Ms, Proc};
+use super::world::World;
+use cluster::quorum::fence::{self, Attempt, AttemptState, FenceQuery, FenceStep};
+use cluster::quorum::{AskEvent, LeadRequest};
+use std::time::Duration;
+
+const DELAY: Duration = Duration::from_millis(300);
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+impl World {
+    /// Enables fencing for a request of `node` if the cluster uses it.
+    pub(super) fn with_fencing(
+        &self,
+        node: usize,
+        request: LeadRequest,
+        since_contact: Duration,
+    ) -> LeadRequest {
+        if !self.config.policy.arbitrates_by_fencing {
+            return request;
+        }
+        let delay = fence::delay_of(Self::node_id(node), Self::node_id(1 - node), DELAY);
+        request.with_fencing(delay, since_contact)
+    }
+
+    pub(super) fn poll_fence(&mut self, node: usize, asker: Proc, mut query: FenceQuery) {
+        if self.bad.reuses_fence_result {
+            query.since_contact = Duration::MAX;
+        }
+        let host = &self.hosts[node];
+        match fence::next_step(host.fence, query, host.clock.moment(self.now)) {
+            FenceStep::Fenced if asker == Proc::Daemon => self.step_ask(node, AskEvent::Fenced),
+            FenceStep::Fenced => self.engine_asks(node, AskEvent::Fenced),
+            FenceStep::Run => self.start_agent(node),
+            FenceStep::Wait => {}
+        }
+    }
+
+    fn start_agent(&mut self, node: usize) {
+        self.log
+            .story(self.now, name(node), || "starts the fence agent".into());
+        let host = &mut self.hosts[node];
+        let (started, boot) = (host.clock.moment(self.now), host.boot);
+        host.fence = Some(Attempt {
+            started,
+            state: AttemptState::Running {
+                deadline: started + TIMEOUT,
+            },
+        });
+        let succeeds = !self.rng.one_in(5);
+        let switched = self.now + self.agent_latency();
+        // A command that was sent takes effect even if its sender fails or loses power.
+        if (succeeds || self.rng.one_in(3)) && !self.bad.fence_agent_lies {
+            self.queue
+                .push(switched, Happening::PowerSwitch { node: 1 - node });
+        }
+        let exits = switched + self.agent_latency();
+        self.queue.push(
+            exits,
+            Happening::AgentExits {
+                node,
+                boot,
+                started,
+                succeeds,
+            },
+        );
+    }
+
+    fn agent_latency(&mut self) -> Ms {
+        let most = self.rng.pick(&[50, 50, 200, 900]);
+        1 + self.rng.below(most)
+    }
+
+    pub(super) fn switch_power(&mut self, node: usize) {
+        self.log.story(self.now, name(node), || "is fenced".into());
+        self.power_off(node, true, false);
+        let back = self.now + 20 + self.rng.below(1000);
+        self.queue.push(back, Happening::Boot { node });
+    }
+
+    pub(super) fn agent_exits(
+        &mut self,
+        node: usize,
+        boot: u32,
+        started: Duration,
+        succeeds: bool,
+    ) {
+        let host = &mut self.hosts[node];
+        if !host.up || host.boot != boot {
+            return;
+        }
+        let ended = host.clock.moment(self.now);
+        let state = if succeeds {
+            AttemptState::Succeeded
+        } else {
+            AttemptState::Failed { ended }
+        };
+        host.fence = Some(Attempt { started, state });
+        self.log
+            .story(self.now, name(node), || format!("fence agent: {state:?}"));
+    }
+}

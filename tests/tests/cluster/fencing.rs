@@ -1,0 +1,266 @@
+//! `[fence]` without a quorum: a partition leaves one survivor, and no acknowledged write is lost.
+//!
+//! The agent is `fence_dummy` from Debian's `fence-agents`. It switches a file, and the test turns
+//! that into a real power-off before the agent's wrapper exits.
+
+use crate::{LIMIT, WORK};
+use serde_json::{Value, json};
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tests::cluster::setup::{FENCE_AGENT, name};
+use tests::cluster::{Clients, MODULE, Node, SOON, Setup, Site};
+use tests::engine::wait_for;
+use tests::lab::{Lab, scenario, understudy};
+
+const FENCE_DUMMY: &str = "/usr/sbin/fence_dummy";
+
+/// No test waits for the delay, so it can be long enough for an overloaded machine.
+const FENCING: Setup = Setup {
+    fence: Some("delay = \"25s\""),
+    times: "look = \"2s\"",
+    ..Setup::USUAL
+};
+
+/// The fence device of both nodes.
+struct PowerSwitch {
+    dir: PathBuf,
+}
+
+impl PowerSwitch {
+    fn install(lab: &Lab) -> PowerSwitch {
+        let dir = lab.dir.clone();
+        let script = format!(
+            "#!/bin/sh
+cd {} || exit
+echo \"$UNDERSTUDY_NODE\" >> fence-calls
+if mv fence-hangs-once fence-hung 2> /dev/null; then sleep 600; fi
+if [ -e fence-fails ]; then exec {FENCE_DUMMY} --type=fail --power-timeout=1 --action=off; fi
+printf on > \"$UNDERSTUDY_NODE.power\"
+{FENCE_DUMMY} --status-file=\"$UNDERSTUDY_NODE.power\" --action=off || exit
+while [ -e \"$UNDERSTUDY_NODE.power\" ]; do sleep 0.05; done
+",
+            dir.display()
+        );
+        let path = dir.join(FENCE_AGENT);
+        fs::write(&path, script).expect("write the agent");
+        fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).expect("make it executable");
+        PowerSwitch { dir }
+    }
+
+    fn set(&self, flag: &str) {
+        fs::write(self.dir.join(flag), "").expect("create a flag");
+    }
+
+    /// Returns the target of each run of the agent so far.
+    fn calls(&self) -> Vec<String> {
+        let calls = fs::read_to_string(self.dir.join("fence-calls")).unwrap_or_default();
+        calls.lines().map(str::to_owned).collect()
+    }
+
+    /// Waits until the agent switches node `which` off, and cuts that node's power.
+    fn execute(&self, site: &mut Site, which: usize) {
+        let file = self.dir.join(format!("{}.power", site.nodes[which].name));
+        let is_off = || (fs::read_to_string(&file).ok()? == "off").then_some(());
+        assert!(
+            wait_for(SOON, is_off).is_some(),
+            "calls: {:?}",
+            self.calls()
+        );
+        site.power_off(which);
+        fs::remove_file(&file).expect("let the agent exit");
+    }
+}
+
+fn fencing_scenario(name: &str, body: fn(&Arc<Lab>, &PowerSwitch)) {
+    if !Path::new(FENCE_DUMMY).exists() {
+        return testbed::skip("fence-agents is not installed");
+    }
+    scenario(name, LIMIT, move |lab| {
+        body(lab, &PowerSwitch::install(lab))
+    });
+}
+
+fn boot_into_partition(site: &mut Site, which: usize) {
+    site.boot(which);
+    site.cut_between(0, true);
+    site.nodes[which].start_daemon();
+}
+
+/// Runs `understudy fence confirm` and returns its exit code.
+fn confirm(node: &Node, peer: &str) -> Option<i32> {
+    let mut command = node.host.command(understudy());
+    let boot = format!("{}-{}", node.name, node.boots);
+    command.env("UNDERSTUDY_TEST_BOOT_ID", boot);
+    for place in ["config", "state", "run"] {
+        command
+            .arg(format!("--{place}"))
+            .arg(node.host.dir.join(place));
+    }
+    let status = command.args(["fence", "confirm", peer]).status();
+    status.expect("run nsenter").code()
+}
+
+fn wait_module(node: &Node, module: &str, key: &str, expected: &str) {
+    let shown = || {
+        node.ask("status", &json!({ "module": module }))
+            .map_or(Value::Null, |status| status["modules"][0].clone())
+    };
+    assert!(
+        wait_for(SOON, || (shown()[key] == expected).then_some(())).is_some(),
+        "{}: {key} is not {expected}: {:#}",
+        node.name,
+        shown()
+    );
+}
+
+#[test]
+fn a_primary_fences_without_its_daemon_and_again_after_the_peer_has_returned() {
+    fencing_scenario("c-fence-one", |lab, switch| {
+        let mut site = Site::in_sync(lab, FENCING);
+        let clients = site.clients("c-fence-one");
+        clients.wait_by("a", 100, WORK);
+
+        site.nodes[0].kill_daemon();
+        site.cut_between(0, true);
+        switch.execute(&mut site, 1);
+        clients.wait_by("a", 100, WORK);
+        assert_eq!(switch.calls(), ["b"]);
+
+        site.nodes[0].start_daemon();
+        site.power_on(1);
+        site.cut_between(0, false);
+        site.wait_roles(0);
+        site.cut_between(0, true);
+        switch.execute(&mut site, 1);
+        clients.wait_by("a", 100, WORK);
+        assert_eq!(switch.calls(), ["b", "b"]);
+        assert!(!clients.tally().by.contains_key("b"));
+        site.must_hold(0, &clients.stop());
+        let is_logged = || {
+            site.nodes[0]
+                .codes()
+                .contains(&"peer_fenced".into())
+                .then_some(())
+        };
+        assert!(wait_for(SOON, is_logged).is_some());
+    });
+}
+
+#[test]
+fn opposite_primaries_leave_one_survivor_that_the_rebooted_node_does_not_fence() {
+    fencing_scenario("c-fence-two", |lab, switch| {
+        // With `ack = "disk"`, a power cut alone would not keep a former primary from starting.
+        let setup = Setup {
+            modules: 2,
+            ack: "disk",
+            ..FENCING
+        };
+        let mut site = Site::prepare(lab, setup);
+        site.many_first_start(SOON);
+        let second = name(1);
+        site.nodes[0].operate(["swap", second.as_str()]);
+        wait_module(&site.nodes[1], &second, "phase", "Prim");
+        site.wait_all("able to fail over", SOON, |shown| {
+            shown["can_fail_over"]["now"] == true
+        });
+        let clients: [Clients; 2] =
+            [0, 1].map(|number| site.clients_of(number, Duration::from_secs(1), Duration::ZERO));
+        clients[0].wait_by("a", 50, WORK);
+        clients[1].wait_by("b", 50, WORK);
+
+        site.cut_between(0, true);
+        switch.execute(&mut site, 1);
+        clients.iter().for_each(|it| it.wait_by("a", 50, WORK));
+
+        boot_into_partition(&mut site, 1);
+        for module in [MODULE, second.as_str()] {
+            wait_module(&site.nodes[1], module, "reason_code", "consent_needed");
+        }
+        site.cut_between(0, false);
+        site.wait_all_on(0);
+        for (number, clients) in clients.into_iter().enumerate() {
+            site.must_hold_of(0, number, &clients.stop());
+        }
+        assert_eq!(switch.calls(), ["b"]);
+    });
+}
+
+#[test]
+fn nothing_is_acknowledged_while_the_agent_hangs_or_fails() {
+    fencing_scenario("c-fence-fails", |lab, switch| {
+        let setup = Setup {
+            fence: Some("delay = \"40s\"\ntimeout = \"2s\""),
+            ..FENCING
+        };
+        let mut site = Site::in_sync(lab, setup);
+        switch.set("fence-hangs-once");
+        switch.set("fence-fails");
+        let clients = site.clients("c-fence-fails");
+        clients.wait_by("a", 100, WORK);
+        assert_eq!(confirm(&site.nodes[0], "b"), Some(3), "b is running");
+
+        site.cut_between(0, true);
+        wait_module(&site.nodes[0], MODULE, "reason_code", "fence_failed");
+        let acknowledged = clients.tally().acknowledged;
+        let (code, text) = site.nodes[0].try_operate(["status", "--check"]);
+        assert_eq!(code, Some(2), "{text}");
+        assert!(text.contains("took longer than"), "{text}");
+        let (_, text) = site.nodes[0].try_operate(["status", MODULE]);
+        assert!(text.contains("fence confirm"), "{text}");
+        // The third run begins only after the second has failed.
+        assert!(wait_for(SOON, || (switch.calls().len() >= 3).then_some(())).is_some());
+        assert_eq!(clients.tally().acknowledged, acknowledged);
+
+        site.power_off(1);
+        assert_eq!(confirm(&site.nodes[0], "b"), Some(0));
+        clients.wait_by("a", 100, WORK);
+        site.must_hold(0, &clients.stop());
+    });
+}
+
+#[test]
+fn a_reachable_or_cleanly_stopped_peer_is_not_fenced_but_an_override_fences() {
+    fencing_scenario("c-fence-never", |lab, switch| {
+        let setup = Setup {
+            networks: 2,
+            ..FENCING
+        };
+        let mut site = Site::in_sync(lab, setup);
+        switch.set("fence-fails");
+
+        site.cut_between(0, true);
+        let is_degraded = || {
+            site.nodes[0]
+                .codes()
+                .contains(&"degraded".into())
+                .then_some(())
+        };
+        assert!(wait_for(SOON, is_degraded).is_some());
+        site.cut_between(0, false);
+        site.wait_roles(0);
+
+        site.stop_everywhere();
+        site.nodes[0].operate(["wait", MODULE, "--state", "STOP", "--node", "b"]);
+        site.power_off(1);
+        site.nodes[0].order_here("start");
+        site.nodes[0].wait_phase("Alone", SOON);
+        assert!(switch.calls().is_empty(), "{:?}", switch.calls());
+
+        site.power_off(0);
+        site.power_on(1);
+        let node = &site.nodes[1];
+        node.order_here("start");
+        wait_module(node, MODULE, "reason_code", "consent_needed");
+        let accept = json!({ "node": "b", "accept": "outdated" });
+        node.order("promote", accept.clone());
+        assert!(node.codes().contains(&"fence_failed".into()));
+        wait_module(node, MODULE, "reason_code", "consent_needed");
+        assert_eq!(confirm(node, "a"), Some(0));
+        node.order("promote", accept);
+        node.wait_phase("Alone", SOON);
+        assert_eq!(switch.calls(), ["a"]);
+    });
+}
