@@ -243,7 +243,9 @@ fn a_reachable_or_cleanly_stopped_peer_is_not_fenced_but_an_override_fences() {
         site.wait_roles(0);
 
         site.stop_everywhere();
-        site.nodes[0].operate(["wait", MODULE, "--state", "STOP", "--node", "b"]);
+        site.nodes[0].wait("aware that b has stopped", SOON, |shown| {
+            shown["nodes"][1]["state"] == "STOP"
+        });
         site.power_off(1);
         site.nodes[0].order_here("start");
         site.nodes[0].wait_phase("Alone", SOON);

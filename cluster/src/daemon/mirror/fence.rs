@@ -48,7 +48,8 @@ impl Mirror {
         let is_waiting = is_suspended || self.asking.is_some();
         let now = self.node.now();
         // Going alone counts as a contact, so the start of the wait has to be remembered.
-        let contact = now.saturating_sub(self.controller.since_contact(now));
+        let latest = now.saturating_sub(self.controller.since_contact(now));
+        let contact = self.fence_contact.unwrap_or(latest);
         let awaited = std::mem::replace(&mut self.fence_contact, is_waiting.then_some(contact));
         let Some(contact) = self.fence_contact.or(awaited) else {
             return;
