@@ -5,6 +5,7 @@ pub mod cluster;
 use crate::engine::api::{KeptTree, Resync, ResyncPhase, Status, VerifyStatus};
 use crate::output::{data_word, one_line, state_word};
 pub use ::cluster::verdict::bytes;
+use ::cluster::verdict::snapshot::CRASH_CONSISTENT;
 use fsrepl::kept::consistent::Shown;
 use fsrepl::node::estimate::Estimate;
 use fsrepl::verify::{Difference, How};
@@ -50,6 +51,12 @@ pub fn replica(status: &Status, now: SystemTime) -> String {
             .as_ref()
             .map(|verify| row("verify", &verify_line(verify))),
     );
+    if let Some(snapshot) = &status.consistent {
+        lines.push(row("snapshot", &snapshot_summary(snapshot)));
+    }
+    if status.crash_consistent {
+        lines.push(row("data", CRASH_CONSISTENT));
+    }
     let ack = status
         .ack
         .as_ref()
@@ -233,6 +240,26 @@ pub fn kept(tree: &KeptTree) -> String {
     finish(&lines)
 }
 
+/// Describes a pre-resync snapshot in one line.
+fn snapshot_summary(snapshot: &Shown) -> String {
+    match &snapshot.reason {
+        Some(reason) => format!("the secondary has no pre-resync snapshot: {reason}"),
+        None => format!(
+            "the secondary's state before the resync of {} is kept; it is {}",
+            snapshot.since,
+            consistency(snapshot)
+        ),
+    }
+}
+
+fn consistency(snapshot: &Shown) -> &'static str {
+    if snapshot.crash_consistent {
+        CRASH_CONSISTENT
+    } else {
+        "consistent"
+    }
+}
+
 /// The state from before a resync, of the replica `name`.
 pub fn consistent(name: &str, state: &Shown) -> String {
     let mut lines = vec![
@@ -242,6 +269,7 @@ pub fn consistent(name: &str, state: &Shown) -> String {
     if let Some(why) = &state.reason {
         lines.push(row("given up", why));
     } else {
+        lines.push(row("data", consistency(state)));
         let used = state
             .bytes
             .map(|used| format!("{} of ", bytes(used)))

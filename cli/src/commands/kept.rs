@@ -6,6 +6,7 @@ use crate::engine::api::{Confirmed, Exported, Kept, KeptTree, PutBack, Waived};
 use crate::model::{ClusterStatus, ModuleStatus};
 use crate::{engine, node, output, render, replica};
 use cluster::api::{self, Forwarded, ToEngine};
+use cluster::verdict::snapshot::CRASH_CONSISTENT;
 use fsrepl::kept::consistent::Shown;
 use fsrepl::node::options::Outcome;
 use fsrepl::report::{Failure, FailureKind};
@@ -232,6 +233,9 @@ fn restore(name: &str, args: &KeptArgs, global: &Global) -> Outcome {
             "{name} is what it was before the resync: {names} names and {objects} objects put back, {bytes} of content. It is outdated; \
              `understudy promote {name} --accept outdated` serves from it"
         ));
+        if done.crash_consistent {
+            output::line(&format!("The restored data is {CRASH_CONSISTENT}."));
+        }
     } else {
         output::line(&format!(
             "the state of {name} from before the resync can be put back; nothing was changed"

@@ -7,6 +7,7 @@ use crate::model::{ClusterStatus, ModuleStatus, OnNode};
 use crate::output::{data_word, one_line, state_word};
 use cluster::failover::Readiness;
 use cluster::module::events::{Entry, Kind};
+use cluster::verdict::snapshot::CRASH_CONSISTENT;
 use cluster::verdict::{self, Level, Verdict, judge};
 use fsrepl::kept::consistent::Shown;
 use std::time::SystemTime;
@@ -215,7 +216,14 @@ fn more(module: &ModuleStatus) -> Vec<String> {
         lines.push(format!("  checks    {}", words.join(", ")));
     }
     lines.extend(module.kept.iter().map(kept));
-    lines.extend(module.consistent.as_ref().map(consistent));
+    let snapshots = [&module.consistent, &module.peer_consistent];
+    lines.extend(snapshots.into_iter().flatten().map(consistent));
+    if module.crash_consistent {
+        lines.push(format!(
+            "  data      on {}: {CRASH_CONSISTENT}",
+            module.node
+        ));
+    }
     lines.extend(farm(module));
     lines
 }
@@ -274,14 +282,7 @@ fn kept(tree: &KeptTree) -> String {
 
 /// The state from before a resync that runs here or was cut off.
 fn consistent(state: &Shown) -> String {
-    let word = state.reason.as_ref().map_or_else(
-        || "is kept".to_owned(),
-        |why| format!("was given up: {why}"),
-    );
-    format!(
-        "  before    the state of before the resync, of {}, {word}",
-        state.since
-    )
+    format!("  snapshot  {}", super::snapshot_summary(state))
 }
 
 /// The share of each server.

@@ -163,6 +163,11 @@ pub struct ModuleStatus {
     pub kept: Vec<KeptTree>,
     /// The state from before a resync, of the answering node.
     pub consistent: Option<Shown>,
+    /// The pre-resync snapshot of the other node, while it is being resynchronised.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer_consistent: Option<Shown>,
+    /// The data of the responding node is outdated and only guaranteed to hold flushed writes.
+    pub crash_consistent: bool,
     /// Of the node that serves, and those that fail on the answering one; all of that one where nobody serves.
     #[serde(deserialize_with = "none_is_empty")]
     pub checks: Vec<CheckStatus>,

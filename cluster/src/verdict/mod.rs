@@ -4,6 +4,7 @@
 
 pub mod chain;
 pub mod news;
+pub mod snapshot;
 #[cfg(test)]
 mod tests;
 mod words;
@@ -526,14 +527,17 @@ fn of_module(module: &ModuleStatus, found: &mut Findings) {
             format!("{} of {name} is on no node", address.address),
         );
     }
-    if let Some(why) = module
-        .consistent
-        .as_ref()
-        .and_then(|state| state.reason.as_ref())
+    let snapshots = [&module.consistent, &module.peer_consistent];
+    if let Some(reason) = snapshots
+        .into_iter()
+        .find_map(|snapshot| snapshot.as_ref()?.reason.as_ref())
     {
         found.warn(
             "state_given_up",
-            format!("the state of {name} from before the resync is not kept any more: {why}"),
+            format!(
+                "the secondary of {name} has no pre-resync snapshot: {reason}. Until the resync \
+                 completes, the primary holds the only usable copy"
+            ),
         );
     }
     if let Some(trouble) = module.farm.as_ref().and_then(|farm| farm.trouble.as_ref()) {

@@ -254,6 +254,19 @@ fn each_hindrance_has_its_words() {
     );
 }
 
+#[test]
+fn a_missing_snapshot_is_a_warning_on_both_nodes() {
+    for key in ["consistent", "peer_consistent"] {
+        let mut module = healthy();
+        module[key] = json!({
+            "state": "given_up", "reason": "the file system is full", "budget_bytes": 0,
+            "generation": uuid::Uuid::nil(), "since": "2026-11-23T17:44:00Z",
+        });
+        let found = findings(&serde_json::from_value(json!({ "modules": [module] })).unwrap());
+        assert_eq!(found[0].code, "state_given_up", "{key}");
+    }
+}
+
 /// After an upgrade engines went on with the former, deleted program, and nothing said so.
 #[test]
 fn engines_from_before_an_upgrade_are_named() {

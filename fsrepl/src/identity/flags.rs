@@ -115,7 +115,7 @@ impl From<Identity> for IdentityFlags {
             data: state.data(),
             alone: state.is_alone(),
             peer_outdated: matches!(activity, Some(Activity::Alone(_))),
-            in_sync_open: matches!(activity, Some(Activity::Mirrored(..))),
+            in_sync_open: matches!(activity, Some(Activity::Mirrored(..) | Activity::Flushed)),
             flushed_ahead: matches!(activity, Some(Activity::Mirrored(Side::AsyncPrimary, _))),
             set: identity.set,
             name: identity.name,

@@ -29,7 +29,10 @@ pub enum Activity {
     SyncSource(Origin),
     /// One half of an in-sync pair. Acknowledged writes may be in the page cache only.
     Mirrored(Side, Cache),
-    /// One half of an in-sync pair, closed after a successful flush of the backing file system.
+    /// A secondary that flushed its file system after an unclean end of the session. It has every
+    /// write that was acknowledged in sync, but its primary may still be running.
+    Flushed,
+    /// One half of an in-sync pair whose primary stopped cleanly. The file system is flushed.
     Clean(Role),
 }
 
@@ -103,7 +106,9 @@ impl ReplicaState {
     /// Returns the most recent role.
     pub fn role(self) -> Role {
         match self.activity() {
-            None | Some(Activity::Mirrored(Side::Secondary, _)) => Role::Secondary,
+            None | Some(Activity::Mirrored(Side::Secondary, _) | Activity::Flushed) => {
+                Role::Secondary
+            }
             Some(Activity::Clean(role)) => role,
             Some(_) => Role::Primary,
         }
@@ -131,7 +136,7 @@ impl ReplicaState {
     pub fn has_all_mirrored_writes(self) -> bool {
         matches!(
             self.activity(),
-            Some(Activity::Mirrored(_, Cache::Intact) | Activity::Clean(_))
+            Some(Activity::Mirrored(_, Cache::Intact) | Activity::Flushed | Activity::Clean(_))
         )
     }
 
@@ -154,7 +159,9 @@ impl ReplicaState {
             Some(Activity::Mirrored(Side::Primary | Side::Secondary, Cache::Lost)) => {
                 Origin::LostCache
             }
-            Some(Activity::Mirrored(..) | Activity::Clean(_)) => Origin::Complete,
+            Some(Activity::Mirrored(..) | Activity::Flushed | Activity::Clean(_)) => {
+                Origin::Complete
+            }
             None => Origin::Forced,
         }
     }
@@ -178,9 +185,9 @@ impl ReplicaState {
     #[must_use]
     pub fn begin_sending(self) -> ReplicaState {
         match self {
-            ReplicaState::Uptodate(Activity::Mirrored(..) | Activity::Clean(_)) => {
-                ReplicaState::Uptodate(Activity::SyncSource(self.origin()))
-            }
+            ReplicaState::Uptodate(
+                Activity::Mirrored(..) | Activity::Flushed | Activity::Clean(_),
+            ) => ReplicaState::Uptodate(Activity::SyncSource(self.origin())),
             other => other,
         }
     }
@@ -219,7 +226,16 @@ impl ReplicaState {
         self.activity().map_or(self, ReplicaState::Outdated)
     }
 
-    /// Transition: the session has ended, and a flush of the backing file system then succeeded.
+    /// Transition: the secondary has ended the session itself, and a flush then succeeded.
+    #[must_use]
+    pub fn flush_secondary(self) -> ReplicaState {
+        self.map_activity(|activity| match activity {
+            Activity::Mirrored(Side::Secondary, Cache::Intact) => Activity::Flushed,
+            other => other,
+        })
+    }
+
+    /// Transition: the primary has ended the session cleanly, and a local flush has succeeded.
     ///
     /// A copy that has lost its cache does not become clean.
     #[must_use]
@@ -254,7 +270,7 @@ impl ReplicaState {
 
     /// Transition: the pre-resync snapshot has been restored and flushed.
     pub fn rolled_back() -> ReplicaState {
-        ReplicaState::Outdated(Activity::Clean(Role::Secondary))
+        ReplicaState::Outdated(Activity::Flushed)
     }
 
     fn map_activity(self, change: impl FnOnce(Activity) -> Activity) -> ReplicaState {
@@ -303,6 +319,7 @@ pub(super) mod tests {
     pub(in crate::identity) fn all() -> Vec<ReplicaState> {
         let caches = [Cache::Intact, Cache::Lost];
         let mut activities = vec![
+            Activity::Flushed,
             Activity::Clean(Role::Primary),
             Activity::Clean(Role::Secondary),
         ];
@@ -325,6 +342,7 @@ pub(super) mod tests {
             let lost = state.lose_cache();
             if lost.cache().is_some() {
                 assert_eq!(lost.close_after_flush(), lost);
+                assert_eq!(lost.flush_secondary(), lost);
                 assert!(!lost.outdate().has_all_mirrored_writes(), "{state:?}");
             }
         }

@@ -73,6 +73,7 @@ pub(super) fn primary(shared: &Arc<Shared>, request: Request) -> Result<Value, F
             schema: SCHEMA,
             kept: kept(shared),
             consistent: None,
+            crash_consistent: false,
         }),
         Request::KeptExport { id, to } => say(keeping::export(
             &hidden_of(shared)?,

@@ -307,6 +307,8 @@ pub struct Status {
     /// Since the engine started.
     pub verify: Option<VerifyStatus>,
     pub consistent: Option<Shown>,
+    /// The data is outdated and only guaranteed to hold flushed writes.
+    pub crash_consistent: bool,
     pub kept: Vec<KeptTree>,
     pub counters: BTreeMap<String, u64>,
     /// Of a module with several directories: which of them.
@@ -360,6 +362,8 @@ pub struct Kept {
     pub kept: Vec<KeptTree>,
     /// The state from before a resync that runs or was cut off.
     pub consistent: Option<Shown>,
+    /// The data is outdated and only guaranteed to hold flushed writes.
+    pub crash_consistent: bool,
 }
 
 /// To [`Request::KeptExport`].
@@ -557,6 +561,7 @@ impl Together for Kept {
         };
         for (name, answer) in answers {
             whole.consistent = whole.consistent.or(answer.consistent);
+            whole.crash_consistent |= answer.crash_consistent;
             whole
                 .kept
                 .extend(answer.kept.into_iter().map(|tree| KeptTree {

@@ -9,7 +9,7 @@ use super::identity::{Identity, Side, boot_id};
 use super::options::ReceiveOptions;
 use super::registry::Registry;
 use super::status::StatusCell;
-use super::{rollback, underneath};
+use super::{consistency, rollback, underneath};
 use crate::activity_log::{ActivityLog, Aspect, MarkKey};
 use crate::apply::Exclude;
 use crate::id::ObjectId;
@@ -85,6 +85,8 @@ pub(super) struct Follower {
     putting_back: AtomicBool,
     /// Nobody is let in any more: the old session may not go on where another history begins.
     sealed: AtomicBool,
+    /// [`Follower::seal`] has flushed the tree, which cannot have changed since.
+    flushed_by_seal: AtomicBool,
 }
 
 impl Follower {
@@ -127,6 +129,7 @@ impl Follower {
             left: AtomicBool::new(false),
             putting_back: AtomicBool::new(false),
             sealed: AtomicBool::new(false),
+            flushed_by_seal: AtomicBool::new(false),
         })
     }
 
@@ -156,30 +159,30 @@ impl Follower {
             self.flush_failed();
             return Err(format!("cannot flush {}: {err}", self.dir.display()));
         }
-        if self.has_unflushed_writes()
-            && let Err(err) = self.store(Identity::close_after_flush)
+        self.flushed_by_seal.store(true, SeqCst);
+        let state = self.identity().map(|own| own.state);
+        if state.is_some_and(|state| state.flush_secondary() != state)
+            && let Err(err) = self.store(|own| own.state = own.state.flush_secondary())
         {
             tracing::warn!(%err, "cannot record the flush; a reboot will count as a power cut");
         }
         Ok(())
     }
 
-    /// Returns true if acknowledged writes may be in the page cache only.
-    fn has_unflushed_writes(&self) -> bool {
-        self.identity()
-            .is_some_and(|own| own.state.close_after_flush() != own.state)
-    }
-
-    /// Prepares for the engine's exit. A copy that was in sync is flushed, so that it keeps its
-    /// precedence over a crashed primary even if this node is rebooted.
+    /// Prepares for the engine's exit. A complete copy is flushed, so that it keeps its precedence
+    /// over a crashed primary even if this node is rebooted.
     pub fn close(&self) {
-        if self.is_sealed() {
-            return;
+        if self.data() == Data::Inconsistent {
+            return self.keep_ids();
         }
-        if !self.has_unflushed_writes() {
-            self.keep_ids();
-        } else if let Err(err) = self.seal() {
-            tracing::error!(%err, "cannot close the replica cleanly");
+        // A promotion seals first and should not wait for a second flush.
+        if !self.flushed_by_seal.load(SeqCst)
+            && let Err(err) = self.seal()
+        {
+            return tracing::error!(%err, "cannot close the replica cleanly");
+        }
+        if let Some(identity) = self.identity() {
+            consistency::record_secondary_stop(&self.hidden, &identity);
         }
     }
 
@@ -366,7 +369,7 @@ impl Follower {
                 current.compare,
             )
         };
-        rollback::keep_on(&objects, &self.hidden);
+        let snapshot = rollback::keep_on(&objects, &self.hidden, self.options.keep_budget);
         let write_order = self.options.write_order.clone();
         let session = Session::new(
             objects.clone(),
@@ -389,7 +392,8 @@ impl Follower {
         let pulse = keepalive::start(self.clone(), session.clone(), timeout)?;
         let times = start_times(session.clone())?;
         let reader = FrameReader::new(receiver, established.opener);
-        let ended = match self.keep_what_loses(&session, &exclude, compare) {
+        let ended = match snapshot.and_then(|()| self.keep_what_loses(&session, &exclude, compare))
+        {
             Ok(()) => session.serve(reader, &self.hidden, exclude),
             Err(why) => session.decline(reader, &why),
         };
@@ -765,12 +769,29 @@ impl Follower {
             .lock()
             .as_ref()
             .and_then(|objects| objects.keep());
-        consistent::shown(&self.hidden, keep.as_deref())
+        // Held so that the identity and the snapshot cannot belong to different sessions.
+        let identity = self.identity.lock();
+        let mut shown = consistency::snapshot_status(
+            &self.hidden,
+            identity.as_ref()?,
+            self.options.keep_budget,
+        )?;
+        drop(identity);
+        shown.bytes = keep.map(|keep| keep.used());
+        Some(shown)
+    }
+
+    /// Returns true if the data is outdated and known to be only crash-consistent.
+    pub fn is_crash_consistent(&self) -> bool {
+        self.identity()
+            .is_some_and(|identity| consistency::is_crash_consistent(&self.hidden, &identity))
     }
 
     /// Puts that state back. With `dry_run` only says whether that can be done.
     pub fn put_back(&self, dry_run: bool) -> Result<Option<consistent::Restored>, Failure> {
-        rollback::may_put_back(&self.hidden, self.identity().as_ref())?;
+        // No primary may be admitted between the checks and setting `putting_back`.
+        let admitting = self.admitting.lock();
+        let identity = rollback::may_put_back(&self.hidden, self.identity())?;
         {
             let current = self.current.lock();
             let refused = |why: &str, cure: &str| {
@@ -794,6 +815,7 @@ impl Follower {
                 return Err(refused("that is being done already", "wait for its end"));
             }
         }
+        drop(admitting);
         let failed = |why: String| {
             Failure::new(
                 FailureKind::Failed,
@@ -806,9 +828,8 @@ impl Follower {
             .objects()
             .map_err(|why| failed(why.to_string()))
             .and_then(|objects| {
-                rollback::put_back(&objects, &self.hidden, |done| {
-                    self.store(|identity| identity.put_back(done.follows))
-                        .map_err(failed)
+                rollback::put_back(&objects, &self.hidden, &identity, |change| {
+                    self.store(change).map_err(failed)
                 })
             });
         self.putting_back.store(false, SeqCst);

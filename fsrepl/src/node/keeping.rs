@@ -1,7 +1,9 @@
 //! What operators ask about kept trees: of an engine, or of a directory on which none runs.
 
 use super::api::{DONE, Exported, Kept, KeptTree, Request, SCHEMA, say};
+use super::consistency;
 use crate::apply::HIDDEN;
+use crate::identity::Identity;
 use crate::kept::{self, Manifest, copy};
 use crate::limits::KEPT_TOLD;
 use crate::objects::credentials;
@@ -103,10 +105,18 @@ pub fn offline(dir: &Path) -> Result<Kept, Failure> {
             ..Kept::default()
         });
     };
+    // An unreadable identity is reported elsewhere and must not hide the conflict copies.
+    let identity = std::fs::File::open(dir)
+        .ok()
+        .and_then(|root| Identity::load(root).ok()?);
+    let identity = identity.as_ref();
     Ok(Kept {
         schema: SCHEMA,
         kept: list(&hidden, dir),
-        consistent: kept::consistent::shown(&hidden, None),
+        consistent: identity
+            .and_then(|identity| consistency::snapshot_status(&hidden, identity, None)),
+        crash_consistent: identity
+            .is_some_and(|identity| consistency::is_crash_consistent(&hidden, identity)),
     })
 }
 

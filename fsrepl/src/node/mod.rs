@@ -5,6 +5,7 @@ mod answers;
 pub mod api;
 pub mod change;
 mod connect;
+mod consistency;
 pub mod control;
 pub mod estimate;
 mod follow;

@@ -106,8 +106,6 @@ fn replicate(
         .unwrap_or_default();
     let primary = Arc::new(Primary::new(options.ack, write_order, loss_sender));
     let hidden = open_hidden(tree)?;
-    // It leads with the data as it is.
-    super::rollback::drop_kept(None, &hidden);
     let span = underneath::note_start(&hidden).map_err(|why| failed(&options.dir, why))?;
     let (activity_log, born) = open_journal(&hidden).map_err(|why| failed(&options.dir, why))?;
     let activity_log = Arc::new(activity_log);
@@ -166,6 +164,8 @@ fn replicate(
         Some(clustered) => shared.begin(&clustered.begin)?,
         None => shared.store_identity(|_| ())?,
     }
+    // Only now does the identity record that this node serves the data as it is.
+    super::rollback::drop_kept(None, &hidden);
     registry.remember(&options.name, tree.path(), shared.identity.lock().set)?;
     let answering = shared.clone();
     let control = control::Control::start(&options.places.run, &options.name, move |request| {
@@ -182,6 +182,10 @@ fn replicate(
         }
     }
     let outcome = serve(&shared, tree, stop, &report, losses);
+    // A primary that has served returns `Ok` only after `leave` has flushed the tree.
+    if outcome.is_ok() && shared.serving.load(SeqCst) {
+        super::consistency::record_primary_stop(&hidden, &shared.identity.lock());
+    }
     let noted = outcome
         .as_ref()
         .map_or(Ok(()), |()| underneath::note_stop(&hidden));

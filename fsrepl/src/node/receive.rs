@@ -11,7 +11,7 @@ use super::options::{Listen, Outcome, ReceiveOptions};
 use super::over::{Over, ReadOnlyCover};
 use super::registry::Registry;
 use super::stop::{StopSignal, Wake};
-use super::{answers, control, keeping, underneath};
+use super::{answers, control, keeping, rollback, underneath};
 use crate::activity_log::{self, ActivityLog};
 use crate::kept;
 use crate::report::{EngineEvent, Failure, FailureKind, Reporter};
@@ -42,7 +42,7 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> Outcome {
     let (activity_log, _) = ActivityLog::open(&hidden, activity_log::Limits::default())
         .map_err(|why| failed(&options.dir, why))?;
     kept::tidy(&hidden).map_err(|why| failed(&options.dir, why))?;
-    kept::consistent::tidy(&hidden).map_err(|why| failed(&options.dir, why))?;
+    rollback::remove_stale(&hidden, identity.as_ref());
     let over = Arc::new(Over::lay(tree.path(), options.places.aside(&options.name))?);
     let follower = Follower::new(
         options.clone(),
@@ -189,6 +189,7 @@ fn answer(follower: &Arc<Follower>, request: Request) -> Result<Value, Failure> 
             schema: SCHEMA,
             kept: kept(follower),
             consistent: follower.consistent(),
+            crash_consistent: follower.is_crash_consistent(),
         }),
         Request::KeptExport { id, to } => say(keeping::export(
             follower.hidden(),
@@ -249,6 +250,7 @@ fn status(follower: &Arc<Follower>) -> Status {
         transport: follower.transport(),
         generation: follower.generation(),
         consistent: follower.consistent(),
+        crash_consistent: follower.is_crash_consistent(),
         kept: kept(follower),
         counters: [
             ("applied".to_owned(), applied),

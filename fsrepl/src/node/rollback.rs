@@ -1,24 +1,31 @@
 //! The state from before an unfinished resync: kept while the resync runs, put back on request, or dropped at the end.
 
+use super::consistency::{self, FlushRecord, SnapshotPlan};
 use super::offline::Offline;
+use crate::faults::io_point;
 use crate::id::ObjectId;
 use crate::identity::{Identity, boot_id, hidden_directory};
-use crate::kept::consistent::{self, Keep, Restored, Stage, UndoHeader};
+use crate::kept::consistent::{self, Consistency, Keep, Restored, Stage, UndoHeader};
 use crate::objects::{Objects, Saver};
 use crate::report::{Data, Failure, FailureKind};
 use rustix::fd::{AsFd, OwnedFd};
-use std::io;
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use uuid::Uuid;
 
-/// Whether a replica is consistent before a session begins, so that it is worth being kept: it could be served, with or
-/// without an operator's word about its age.
-pub(super) fn is_consistent(identity: &Identity, lost_power: bool) -> bool {
-    identity.data() != Data::Inconsistent && !identity.current.is_nil() && !lost_power
+fn is_out_of_space(err: &io::Error) -> bool {
+    matches!(
+        err.kind(),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+    )
 }
 
-/// A session with a primary is about to begin, and `own` is what this replica is until then. What was kept before counts
-/// only for a replica that is in between already. An error means that an old log is still there and would be believed.
+/// Creates the pre-resync snapshot for a session with a primary of generation `follows`. `own` is
+/// the identity of this replica before the session.
+///
+/// # Errors
+/// A stale snapshot cannot be removed, or the new one cannot be created for a reason other than a
+/// full disk. The session must then be refused, which leaves the copy usable.
 pub(super) fn before_session(
     hidden: &OwnedFd,
     root: &OwnedFd,
@@ -26,13 +33,19 @@ pub(super) fn before_session(
     (follows, lost_power): (Uuid, bool),
     budget: Option<u64>,
 ) -> io::Result<()> {
-    if own.is_some_and(|own| own.data() == Data::Inconsistent) {
-        return Ok(());
-    }
+    let boot = boot_id().unwrap_or_default();
+    let record = FlushRecord::load(hidden);
+    let (generation, consistency, is_flushed) =
+        match consistency::plan_snapshot(own, record.as_ref(), &boot, lost_power) {
+            SnapshotPlan::Continue => return Ok(()),
+            SnapshotPlan::NoData => return consistent::discard(hidden),
+            SnapshotPlan::Create {
+                generation,
+                consistency,
+                is_flushed,
+            } => (generation, consistency, is_flushed),
+        };
     consistent::discard(hidden)?;
-    let Some(own) = own.filter(|own| is_consistent(own, lost_power)) else {
-        return Ok(());
-    };
     let budget = match budget {
         Some(0) => return Ok(()),
         Some(budget) => budget,
@@ -41,51 +54,101 @@ pub(super) fn before_session(
     let header = UndoHeader {
         id: Uuid::new_v4(),
         stage: Stage::Prepared,
-        generation: own.current,
+        generation,
         follows,
         since: super::answers::rfc3339(std::time::SystemTime::now()),
-        boot: boot_id().unwrap_or_default(),
+        boot: if is_flushed { String::new() } else { boot },
         budget,
+        consistency,
     };
-    if let Err(why) = consistent::prepare(hidden, header) {
-        tracing::warn!(%why, "the last consistent state cannot be kept; the resync goes on without");
-        consistent::discard(hidden)?;
+    match consistent::prepare(hidden, header) {
+        // Only the resync can free space here, by applying the primary's deletions.
+        Err(err) if is_out_of_space(&err) => {
+            tracing::warn!(%err, "failed to create the pre-resync snapshot; the resync runs without one");
+            consistent::discard(hidden)
+        }
+        other => other,
     }
-    Ok(())
 }
 
-/// What was prepared, or kept by an earlier session, is kept on. Before anything is changed.
-pub(super) fn keep_on(objects: &Objects, hidden: &OwnedFd) {
+/// Starts or resumes saving changes to the snapshot, if there is one. Must precede the first change
+/// of every session. `budget` is the configured one.
+///
+/// # Errors
+/// The snapshot can neither be maintained nor safely dropped, so the session must apply nothing.
+pub(super) fn keep_on(
+    objects: &Objects,
+    hidden: &OwnedFd,
+    budget: Option<u64>,
+) -> Result<(), String> {
     let ready = || {
         objects.write_old_times(0);
         crate::sys::syncfs(objects.root())
     };
-    let keep = Keep::open(hidden, &boot_id().unwrap_or_default(), ready);
-    let keep = keep.unwrap_or_else(|why| {
-        tracing::warn!(%why, "the last consistent state is not kept any more; the resync goes on");
-        if let Err(why) = consistent::discard(hidden) {
-            tracing::error!(%why, "and what is left of it cannot be removed");
+    let keep = match Keep::open(hidden, &boot_id().unwrap_or_default(), ready) {
+        Ok(keep) => keep,
+        Err(err)
+            if err.kind() == ErrorKind::InvalidData
+                || is_out_of_space(&err)
+                || budget == Some(0) =>
+        {
+            tracing::warn!(%err, "failed to open the pre-resync snapshot; the resync runs without it");
+            discard(hidden).map_err(|err| {
+                format!("failed to remove an unusable pre-resync snapshot: {err}; check the disk")
+            })?;
+            None
         }
-        None
-    });
+        // The error may be transient, and the snapshot may become the only usable copy.
+        Err(err) => {
+            return Err(format!(
+                "failed to open the pre-resync snapshot: {err}; check the disk, or set the keep \
+                 budget to 0 to resync without the snapshot"
+            ));
+        }
+    };
     objects.set_keep(keep.map(|keep| keep as Arc<dyn Saver>));
+    Ok(())
 }
 
-/// The resync has ended: the old state is not needed any more.
+/// Invalidates the snapshot durably and frees its space in the background.
+fn discard(hidden: &OwnedFd) -> io::Result<()> {
+    consistent::discard(hidden)?;
+    let hidden = rustix::io::dup(hidden)?;
+    let work = move || {
+        if let Err(why) = consistent::tidy(&hidden) {
+            tracing::warn!(%why, "what was kept of the old state is removed at the next start");
+        }
+    };
+    std::thread::Builder::new()
+        .name("kept".into())
+        .spawn(work)
+        .map(drop)
+}
+
+/// Removes a snapshot whose deletion was interrupted. Called when a secondary starts.
+pub(super) fn remove_stale(hidden: &OwnedFd, identity: Option<&Identity>) {
+    let is_stale = identity.is_some_and(|identity| identity.data() != Data::Inconsistent);
+    let discarded = if is_stale {
+        consistent::discard(hidden)
+    } else {
+        Ok(())
+    };
+    if let Err(err) = discarded.and_then(|()| Ok(consistent::tidy(hidden)?)) {
+        tracing::warn!(%err, "failed to remove a stale pre-resync snapshot; the next session retries");
+    }
+}
+
+/// Drops the snapshot and the flush record. The identity must already record durably that the copy
+/// is up to date: at the end of a resync, or when this node becomes primary.
 pub(super) fn drop_kept(objects: Option<&Objects>, hidden: &OwnedFd) {
     if let Some(objects) = objects {
         objects.set_keep(None);
     }
-    let cleared = consistent::discard(hidden).and_then(|()| Ok(rustix::io::dup(hidden)?)).and_then(|hidden| {
-        let work = move || {
-            if let Err(why) = consistent::tidy(&hidden) {
-                tracing::warn!(%why, "what was kept of the old state is removed at the next start");
-            }
-        };
-        std::thread::Builder::new().name("kept".into()).spawn(work).map(drop)
-    });
-    if let Err(why) = cleared {
-        tracing::warn!(%why, "what was kept of the old state cannot be removed");
+    if let Err(err) = discard(hidden) {
+        tracing::warn!(%err, "failed to remove the pre-resync snapshot; the next session retries");
+    }
+    if let Err(err) = FlushRecord::remove(hidden) {
+        tracing::warn!(%err, "failed to remove the record of the last clean stop");
     }
 }
 
@@ -98,8 +161,11 @@ fn refused(why: impl Into<String>, cure: &str) -> Failure {
     )
 }
 
-/// Whether there is something to put back into a replica that is `identity`.
-pub(super) fn may_put_back(hidden: &OwnedFd, identity: Option<&Identity>) -> Result<(), Failure> {
+/// Checks that the replica has a snapshot to roll back to, and returns its identity.
+pub(super) fn may_put_back(
+    hidden: &OwnedFd,
+    identity: Option<Identity>,
+) -> Result<Identity, Failure> {
     let found = consistent::look(hidden).map_err(|why| {
         refused(
             why.to_string(),
@@ -113,37 +179,29 @@ pub(super) fn may_put_back(hidden: &OwnedFd, identity: Option<&Identity>) -> Res
             "`understudy status` says what the data here is",
         ));
     };
-    match found {
-        Some(UndoHeader {
-            stage: Stage::Keeping,
-            generation,
-            ..
-        }) if generation == identity.current => Ok(()),
-        Some(UndoHeader {
-            stage: Stage::Keeping,
-            ..
-        }) => Err(refused(
+    match found.map(|header| (header.stage, header.generation)) {
+        None => Err(refused("none is kept", cure)),
+        Some((Stage::GivenUp(why), _)) => Err(refused(format!("it was given up: {why}"), cure)),
+        Some((_, generation)) if generation != identity.current => Err(refused(
             "what is kept is of another generation than this copy",
             cure,
         )),
-        Some(UndoHeader {
-            stage: Stage::GivenUp(why),
-            ..
-        }) => Err(refused(format!("it was given up: {why}"), cure)),
-        Some(UndoHeader {
-            stage: Stage::Prepared,
-            ..
-        })
-        | None => Err(refused("none is kept", cure)),
+        Some((Stage::Prepared | Stage::Keeping, _)) => Ok(identity),
     }
 }
 
-/// Puts it back; `record` notes what the replica is now, before what was kept goes.
+/// Rolls the replica `identity` back to its snapshot. `store` changes the identity durably.
+///
+/// After a crash or an error at any step, the rollback can be repeated or the resync can resume.
 pub(super) fn put_back(
     objects: &Objects,
     hidden: &OwnedFd,
-    record: impl FnOnce(&Restored) -> Result<(), Failure>,
+    identity: &Identity,
+    mut store: impl FnMut(&dyn Fn(&mut Identity)) -> Result<(), Failure>,
 ) -> Result<Restored, Failure> {
+    // The activity log does not cover the changes below. If the primary returns before they are
+    // complete, the resync must compare everything.
+    store(&Identity::counts_no_more)?;
     objects.write_old_times(0);
     objects.set_keep(None);
     let failed = |why: io::Error| {
@@ -161,14 +219,25 @@ pub(super) fn put_back(
         .clear()
         .and_then(|()| objects.table.commit(ObjectId(0)))
         .map_err(failed)?;
-    record(&done)?;
+    let consistency = if done.crash_consistent {
+        Consistency::Crash
+    } else {
+        Consistency::Full
+    };
+    FlushRecord::new(identity, consistency)
+        .store(hidden)
+        .and_then(|()| Ok(io_point("rollback-record")?))
+        .map_err(failed)?;
+    store(&|identity| identity.put_back(done.follows))?;
     tracing::warn!(
         names = done.names,
         objects = done.objects,
         bytes = done.bytes,
         "the last consistent state was put back on request"
     );
-    drop_kept(None, hidden);
+    if let Err(err) = discard(hidden) {
+        tracing::warn!(%err, "failed to remove the restored snapshot; the next session retries");
+    }
     Ok(done)
 }
 
@@ -187,51 +256,12 @@ impl Offline {
             )
         };
         let hidden = hidden_directory(self.tree()).map_err(failed)?;
-        may_put_back(&hidden, self.identity())?;
+        let identity = may_put_back(&hidden, self.identity().cloned())?;
         if dry_run {
             return Ok(None);
         }
         let root = self.tree().as_fd().try_clone_to_owned().map_err(failed)?;
         let objects = Objects::open(root, &hidden).map_err(failed)?;
-        let done = put_back(&objects, &hidden, |done| {
-            self.store(|identity| identity.put_back(done.follows))
-        })?;
-        Ok(Some(done))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_could_be_served_is_consistent() {
-        let whole = Identity::create("n");
-        assert!(is_consistent(&whole, false));
-        assert!(is_consistent(
-            &Identity {
-                state: whole.state.outdate(),
-                ..whole.clone()
-            },
-            false
-        ));
-        assert!(
-            !is_consistent(&whole, true),
-            "what was acknowledged from memory may be missing"
-        );
-        assert!(!is_consistent(
-            &Identity {
-                state: whole.state.begin_receiving(),
-                ..whole.clone()
-            },
-            false
-        ));
-        assert!(!is_consistent(
-            &Identity {
-                current: Uuid::nil(),
-                ..whole
-            },
-            false
-        ));
+        put_back(&objects, &hidden, &identity, |change| self.store(change)).map(Some)
     }
 }

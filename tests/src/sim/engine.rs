@@ -256,7 +256,9 @@ impl World {
             self.end_session(node);
             self.hosts[node].engine = None;
             self.hosts[node].disk.data.flush();
-            self.record(node, Identity::close_after_flush);
+            self.record(node, |identity| {
+                identity.state = identity.state.flush_secondary()
+            });
         } else {
             self.seal_primary(node);
         }

@@ -4,8 +4,8 @@ use super::daemon::Daemon;
 use super::engine::Engine;
 use super::queue::Ms;
 use cluster::Moment;
-use cluster::replica::Identity;
 use cluster::quorum::fence::Attempt;
+use cluster::replica::Identity;
 use cluster::replica::Replica;
 use std::time::Duration;
 

@@ -3,9 +3,11 @@
 pub mod goal;
 
 use crate::args::{Accept, Global, ModuleArgs, OrderArgs, Pace, PromoteArgs};
+use crate::engine::{self, api::Kept};
 use crate::model::ModuleStatus;
 use crate::{node, output, render};
-use cluster::api::{self, Missed, Ordered, Request, SideOf, Sides};
+use cluster::api::{self, Forwarded, Missed, Ordered, Request, SideOf, Sides, ToEngine};
+use cluster::verdict::snapshot::promotion_note;
 use fsrepl::node::options::Outcome;
 use fsrepl::report::{Failure, FailureKind};
 use goal::{Goal, Order, Progress, Steps};
@@ -143,7 +145,19 @@ impl<'a> Given<'a> {
 
     fn tell_loss(&self, accept: Accept, before: &ModuleStatus, global: &Global) {
         let target = self.node.unwrap_or(&before.node);
-        let text = words(accept, before, target);
+        let mut text = words(accept, before, target);
+        let request = Request::Engine(ToEngine {
+            module: self.module.to_owned(),
+            node: Some(target.to_owned()),
+            directory: None,
+            request: engine::Request::Kept {},
+        });
+        // If the target is unreachable, the promotion itself reports that.
+        if let Ok(kept) = node::ask::<Forwarded<Kept>>(global, &request, node::ANSWER)
+            && let Some(note) = promotion_note(self.module, &kept.answer)
+        {
+            text = format!("{text}; {note}");
+        }
         if global.json {
             output::object(
                 &json!({ "event": "loss", "accept": cluster::failover::Accept::from(accept), "text": text }),

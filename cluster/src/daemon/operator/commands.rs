@@ -10,6 +10,7 @@ use crate::config::ModuleKind;
 use crate::daemon::operator;
 use crate::failover::{Accept, Command};
 use crate::verdict::chain::{chain, last_time};
+use crate::verdict::snapshot::promotion_note;
 use crossbeam::channel::bounded;
 use fsrepl::node::api::PutBack;
 use fsrepl::node::control;
@@ -248,7 +249,13 @@ pub fn here(node: &Arc<Node>, request: &Request, order: &Order) -> Result<Follow
                 )
             };
             let cure = needs.map_or_else(|| "see `understudy status`".to_owned(), say);
-            Err(refused(what(), why, &cure))
+            let note = needs
+                .and_then(|_| promotion_note(module, &operator::status::local_kept(node, &handle)));
+            let reason = match note {
+                Some(note) => format!("{why}; {note}"),
+                None => why,
+            };
+            Err(refused(what(), reason, &cure))
         }
         Err(_) => {
             let why = "the module's thread is busy";

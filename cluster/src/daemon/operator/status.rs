@@ -4,7 +4,7 @@
 
 use super::super::node::{Handle, Node};
 use crate::api::status::{Address, ClusterStatus, OnNode, Standing};
-use crate::api::{Bundle, SCHEMA, TextFile, status as api};
+use crate::api::{Bundle, Forwarded, SCHEMA, TextFile, ToEngine, status as api};
 use crate::config::ModuleKind;
 use crate::daemon::mailbox::{Shown, Snapshot, rfc3339};
 use crate::daemon::node;
@@ -16,6 +16,7 @@ use crate::verdict::{Verdict, judge};
 use crate::{NodeId, verdict};
 use fsrepl::kept::consistent;
 use fsrepl::node::api::{Kept, KeptTree, Lag, Request};
+use fsrepl::node::keeping;
 use fsrepl::node::options::Ack;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -84,11 +85,16 @@ fn warnings(node: &Node) -> Vec<api::Warning> {
 pub fn whole(node: &Node, only: Option<&str>) -> ClusterStatus {
     of(node, only, |handle, on_board| {
         let engine = engine_kept(node, handle);
+        let kept = kept(node, handle, engine.as_ref());
+        let local = engine.unwrap_or_else(|| offline_kept(handle));
+        let module = shown(node, handle, on_board);
         api::ModuleStatus {
-            kept: kept(node, handle, engine.as_ref()),
-            consistent: consistent(engine, handle),
+            kept,
+            consistent: local.consistent,
+            peer_consistent: peer_snapshot(node, &module),
+            crash_consistent: local.crash_consistent,
             lag: lag(node, handle, on_board),
-            ..shown(node, handle, on_board)
+            ..module
         }
     })
 }
@@ -458,16 +464,36 @@ fn kept(node: &Node, handle: &Handle, engine: Option<&Kept>) -> Vec<KeptTree> {
     handle.module.nodes.iter().flat_map(on).collect()
 }
 
-/// The state from before a resync that runs or was cut off: without an engine, the directory says.
-fn consistent(engine: Option<Kept>, handle: &Handle) -> Option<consistent::Shown> {
-    match engine {
-        Some(answer) => answer.consistent,
-        None => handle
-            .module
-            .replicate
-            .first()
-            .and_then(|one| consistent::shown_in(&one.directory)),
+/// Reads the snapshot state from the module's first directory, for when no engine runs.
+fn offline_kept(handle: &Handle) -> Kept {
+    let first = handle.module.replicate.first();
+    first
+        .and_then(|one| keeping::offline(&one.directory).ok())
+        .unwrap_or_default()
+}
+
+/// Returns the snapshot state of this node, whether or not an engine runs.
+pub(super) fn local_kept(node: &Node, handle: &Handle) -> Kept {
+    engine_kept(node, handle).unwrap_or_else(|| offline_kept(handle))
+}
+
+/// Queries the snapshot of a peer that this node is resynchronising. Operators usually check the
+/// primary, and must learn there that losing it would leave no usable copy.
+fn peer_snapshot(node: &Node, module: &api::ModuleStatus) -> Option<consistent::Shown> {
+    let peer = module.other(node.name())?;
+    let is_inconsistent = peer.data.as_deref() == Some("inconsistent");
+    if !(peer.reachable && is_inconsistent && module.on(node.name())?.serves()) {
+        return None;
     }
+    let request = crate::api::Request::Engine(ToEngine {
+        module: module.name.clone(),
+        node: Some(peer.node.clone()),
+        directory: None,
+        request: Request::Kept {},
+    });
+    let id = node.cluster.node(&peer.node)?.id;
+    let response: Forwarded<Kept> = super::ask_within(node, id, &request, ENGINE).ok()?;
+    response.answer.consistent
 }
 
 /// Most bytes of the end of one file.

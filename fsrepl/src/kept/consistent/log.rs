@@ -4,6 +4,7 @@
 //! What was flushed is believed by the digests of the records' heads; what came after the last word about a flush may
 //! be torn and is believed only as a whole. Payloads are checked before anything is put back.
 
+use crate::faults::io_point;
 use crate::limits::{CONSISTENT_BODY, CONSISTENT_TORN};
 use crate::op::{self, Bytes};
 use crate::sys::Handle;
@@ -33,12 +34,26 @@ const FLUSHED: usize = 64;
 /// What the log is good for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
-    /// Made, and nothing changed yet; what it starts from may not be on the disk.
+    /// The tree equals the snapshot, because the resync has not started or a rollback has been
+    /// flushed. Any records in the log are obsolete.
+    // Earlier versions wrote "Prepared" and could then modify the tree without updating it. Such a
+    // header must fail to decode.
+    #[serde(rename = "Unchanged")]
     Prepared,
     /// Every change since the beginning is in it.
     Keeping,
     /// Not any more: why.
     GivenUp(String),
+}
+
+/// Whether a copy of the data is known to be complete as of one moment.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Consistency {
+    /// Every write that this node applied is present.
+    #[default]
+    Full,
+    /// The page cache was lost. Flushed writes are present; others may be missing, in any order.
+    Crash,
 }
 
 /// The first block.
@@ -54,9 +69,26 @@ pub struct UndoHeader {
     pub follows: Uuid,
     /// When it began (RFC 3339).
     pub since: String,
+    /// The boot whose page cache may hold part of the snapshot in [`Stage::Prepared`]; empty if the
+    /// snapshot is known to be on disk.
     pub boot: String,
     /// Bytes that may be kept.
     pub budget: u64,
+    /// Consistency of the snapshot when the header was written; see [`Self::consistency_in`].
+    #[serde(default)]
+    pub consistency: Consistency,
+}
+
+impl UndoHeader {
+    /// Returns the consistency of the snapshot as seen in the current boot, `boot`.
+    pub fn consistency_in(&self, boot: &str) -> Consistency {
+        let unflushed = self.stage == Stage::Prepared && !self.boot.is_empty();
+        if unflushed && self.boot != boot {
+            Consistency::Crash
+        } else {
+            self.consistency
+        }
+    }
 }
 
 /// A local object: its inode number and its handle.
@@ -205,6 +237,9 @@ impl UndoLog {
         log.end = log.recover(&mut see)?;
         // What is torn is written over.
         log.file.set_len(log.end)?;
+        // The caller relies on the header and the records, which a killed engine may have left in
+        // the page cache only. The header is rewritten because a failed flush marks its page clean.
+        log.write_header()?;
         Ok(Some(log))
     }
 
@@ -221,6 +256,13 @@ impl UndoLog {
     pub fn set_stage(&mut self, stage: Stage) -> io::Result<()> {
         self.header.stage = stage;
         self.write_header()
+    }
+
+    /// Like [`Self::set_stage`], after the caller has flushed the tree in the current boot, `boot`.
+    pub fn set_stage_after_flush(&mut self, stage: Stage, boot: &str) -> io::Result<()> {
+        self.header.consistency = self.header.consistency_in(boot);
+        self.header.boot.clear();
+        self.set_stage(stage)
     }
 
     /// Nothing in it is needed any more: its room is given back.
@@ -267,6 +309,7 @@ impl UndoLog {
         bytes.extend_from_slice(&self.payload_digest(self.end, payload));
         bytes.extend_from_slice(&body);
         bytes.extend_from_slice(payload);
+        io_point("snapshot-append")?;
         self.file.write_all_at(&bytes, self.end)?;
         self.end += bytes.len() as u64;
         self.pending = true;
@@ -289,6 +332,7 @@ impl UndoLog {
     /// What was added is on the disk when this returns.
     pub fn flush(&mut self) -> io::Result<()> {
         if self.pending {
+            io_point("snapshot-flush")?;
             self.file.sync_data()?;
             (self.pending, self.flushed) = (false, true);
         }
@@ -459,6 +503,7 @@ mod tests {
             since: "2026-11-27T00:00:00Z".into(),
             boot: "boot".into(),
             budget: 1 << 40,
+            consistency: Consistency::Full,
         }
     }
 
@@ -537,6 +582,31 @@ mod tests {
             std::fs::write(temp.path().join("log"), &bytes).unwrap();
             assert!(all(&home).is_err(), "damage at {at} is not seen");
         }
+    }
+
+    #[test]
+    fn headers_of_the_previous_format_are_trusted_only_while_keeping() {
+        let decode = |stage: &str| {
+            let id = Uuid::nil();
+            op::decode::<UndoHeader>(&op::encode(&(id, stage, id, id, "time", "boot", 1u64)))
+        };
+        assert_eq!(decode("Keeping").unwrap().consistency, Consistency::Full);
+        assert!(decode("Prepared").is_err());
+    }
+
+    #[test]
+    fn a_reboot_before_the_first_flush_makes_the_snapshot_crash_consistent() {
+        let after_reboot = |stage, boot: &str| {
+            let header = UndoHeader {
+                stage,
+                boot: boot.into(),
+                ..header()
+            };
+            header.consistency_in("next boot")
+        };
+        assert_eq!(after_reboot(Stage::Prepared, "boot"), Consistency::Crash);
+        assert_eq!(after_reboot(Stage::Prepared, ""), Consistency::Full);
+        assert_eq!(after_reboot(Stage::Keeping, "boot"), Consistency::Full);
     }
 
     #[test]

@@ -15,14 +15,15 @@ mod save;
 #[cfg(test)]
 mod tests;
 
-pub use log::{Stage, UndoHeader};
+pub use log::{Consistency, Stage, UndoHeader};
 pub use rollback::{Restored, put_back};
 
 use super::copy;
+use crate::faults::io_point;
 use crate::id::IdSet;
 use crate::limits::{CONSISTENT_AHEAD, KEPT_SHARE};
+use crate::objects::Kind;
 use crate::objects::trees::remove_tree;
-use crate::objects::{Kind, Saver};
 use crate::sys::Sys;
 use log::{UndoLog, UndoRecord};
 use parking_lot::Mutex;
@@ -47,6 +48,8 @@ const DROPPED: &CStr = c"consistent.dropped";
 const GONE: &CStr = c"gone";
 /// Files that share blocks with those they are named after.
 const CLONES: &CStr = c"clones";
+/// Objects that a rollback has taken out of the tree.
+const ASIDE: &CStr = c"aside";
 
 /// What is known of a file whose content is saved.
 #[derive(Default)]
@@ -89,6 +92,9 @@ struct Inner {
     number: u64,
     /// None until it was tried.
     shares: Option<bool>,
+    /// Set while the snapshot is incomplete and the log on disk does not say so yet: the reason.
+    /// No change may be made until it does.
+    abandoning: Option<String>,
 }
 
 /// The state that is being kept.
@@ -131,6 +137,9 @@ pub struct Shown {
     /// Bytes used, while a session runs or ran in this engine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
+    /// The snapshot was taken after a crash and is only guaranteed to hold flushed data.
+    #[serde(default)]
+    pub crash_consistent: bool,
 }
 
 fn directory(parent: impl AsFd, name: &CStr) -> Sys<OwnedFd> {
@@ -158,8 +167,7 @@ pub fn usual_budget(root: impl AsFd) -> Sys<u64> {
 pub fn prepare(hidden: &OwnedFd, header: UndoHeader) -> io::Result<()> {
     discard(hidden)?;
     let home = directory(hidden, CONSISTENT)?;
-    directory(&home, GONE)?;
-    directory(&home, CLONES)?;
+    io_point("snapshot-create")?;
     UndoLog::create(&home, header)?;
     rustix::fs::fsync(&home)?;
     Ok(rustix::fs::fsync(hidden)?)
@@ -173,52 +181,15 @@ pub fn look(hidden: impl AsFd) -> io::Result<Option<UndoHeader>> {
     }
 }
 
-/// For status and lists.
-pub fn shown(hidden: impl AsFd, keep: Option<&dyn Saver>) -> Option<Shown> {
-    let header = match look(hidden) {
-        Ok(header) => header?,
-        Err(why) => {
-            tracing::debug!(%why, "the kept state cannot be looked at");
-            return None;
-        }
-    };
-    let (state, reason) = match header.stage {
-        // Nothing is changed yet.
-        Stage::Prepared => return None,
-        Stage::Keeping => (ShownState::Kept, None),
-        Stage::GivenUp(why) => (ShownState::GivenUp, Some(why)),
-    };
-    let bytes = keep.map(Saver::used);
-    Some(Shown {
-        state,
-        reason,
-        generation: header.generation,
-        since: header.since,
-        budget_bytes: header.budget,
-        bytes,
-    })
-}
-
-/// The same of the replica in a directory that no engine runs on.
-pub fn shown_in(dir: &std::path::Path) -> Option<Shown> {
-    let flags =
-        rustix::fs::OFlags::RDONLY | rustix::fs::OFlags::DIRECTORY | rustix::fs::OFlags::NOFOLLOW;
-    let hidden = rustix::fs::open(
-        dir.join(crate::apply::HIDDEN),
-        flags | rustix::fs::OFlags::CLOEXEC,
-        Mode::empty(),
-    )
-    .ok()?;
-    shown(hidden, None)
-}
-
 /// The state is not needed any more. At once for who looks; what it took is freed with [`tidy`].
 pub fn discard(hidden: &OwnedFd) -> io::Result<()> {
     if home(hidden)?.is_none() {
         return Ok(());
     }
     tidy(hidden)?;
+    io_point("snapshot-discard")?;
     rustix::fs::renameat(hidden, CONSISTENT, hidden, DROPPED)?;
+    io_point("snapshot-discarded")?;
     Ok(rustix::fs::fsync(hidden)?)
 }
 
@@ -248,6 +219,7 @@ impl Inner {
             used: 0,
             number: 0,
             shares: None,
+            abandoning: None,
         }
     }
 }
@@ -311,19 +283,34 @@ impl Keep {
         let Some(mut log) =
             UndoLog::open(&home, |record, (_, payload)| known.learn(&record, payload))?
         else {
+            // The log was removed to abandon the snapshot, but that may not be durable yet.
+            rustix::fs::fsync(&home)?;
+            free(&home);
             return Ok(None);
         };
-        match log.header().stage {
-            // What it starts from was in memory, perhaps, and that is lost.
-            Stage::Prepared if log.header().boot != boot => return Ok(None),
-            Stage::Prepared => {
-                ready()?;
-                log.set_stage(Stage::Keeping)?;
+        let is_new = match log.header().stage {
+            Stage::Prepared => true,
+            Stage::Keeping => false,
+            Stage::GivenUp(_) => {
+                log.shrink()?;
+                free(&home);
+                return Ok(None);
             }
-            Stage::Keeping => {}
-            Stage::GivenUp(_) => return Ok(None),
+        };
+        if is_new {
+            // A rollback that was interrupted after its flush leaves these behind.
+            known = Known::default();
+            log.shrink()?;
+            for name in [GONE, CLONES, ASIDE] {
+                remove_tree(&home, name, &AtomicBool::new(false))?;
+            }
         }
         let (gone, clones) = (directory(&home, GONE)?, directory(&home, CLONES)?);
+        if is_new {
+            ready()?;
+            io_point("snapshot-activate")?;
+            log.set_stage_after_flush(Stage::Keeping, boot)?;
+        }
         let numbered = |name: &CString| name.to_str().ok()?.parse::<u64>().ok();
         let number = copy::names(gone.as_fd())?
             .iter()
@@ -363,41 +350,51 @@ impl Keep {
     /// From here on nothing is saved, and nothing can be put back. Only if even that cannot be made durable it is an error:
     /// then the change must not be made.
     fn give_up(&self, inner: &mut Inner, why: &str) -> Sys<()> {
-        if !self.active.swap(false, SeqCst) {
+        if !self.is_active() {
             return Ok(());
         }
+        inner.abandoning = Some(why.to_owned());
+        let noted = io_point("snapshot-abandon")
+            .map_err(io::Error::from)
+            .and_then(|()| inner.log.set_stage(Stage::GivenUp(why.to_owned())));
+        if let Err(err) = noted {
+            tracing::warn!(%err, "failed to mark the pre-resync snapshot as abandoned; removing its log");
+            match rustix::fs::unlinkat(&self.home, c"log", rustix::fs::AtFlags::empty()) {
+                Ok(()) | Err(Errno::NOENT) => rustix::fs::fsync(&self.home)?,
+                Err(err) => return Err(err),
+            }
+        }
+        self.active.store(false, SeqCst);
         tracing::warn!(
             why,
             used = inner.used,
             "the last consistent state is not kept any more; the resync goes on"
         );
-        let noted = inner.log.set_stage(Stage::GivenUp(why.to_owned()));
-        if let Err(error) = noted {
-            tracing::warn!(%error, "and that could not be noted: the whole log goes");
-            rustix::fs::unlinkat(&self.home, c"log", rustix::fs::AtFlags::empty())?;
-            rustix::fs::fsync(&self.home)?;
-        }
         let _ = inner.log.shrink();
         (inner.names, inner.files) = Default::default();
         (inner.objects, inner.born) = Default::default();
-        self.free();
+        free(&self.home);
         Ok(())
     }
+}
 
-    /// What was set aside goes, beside the stream.
-    fn free(&self) {
-        let Ok(home) = rustix::io::dup(&self.home) else {
-            return;
-        };
-        let work = move || {
-            for name in [GONE, CLONES] {
-                if let Err(why) = remove_tree(&home, name, &AtomicBool::new(false)) {
-                    tracing::warn!(%why, "what was kept cannot be removed now");
-                }
+/// Removes the saved objects of an abandoned snapshot in the background.
+fn free(home: &OwnedFd) {
+    let Ok(home) = rustix::io::dup(home) else {
+        return;
+    };
+    let exists = |name: &CStr| copy::directory(home.as_fd(), name).is_ok();
+    if ![GONE, CLONES].into_iter().any(exists) {
+        return;
+    }
+    let work = move || {
+        for name in [GONE, CLONES] {
+            if let Err(why) = remove_tree(&home, name, &AtomicBool::new(false)) {
+                tracing::warn!(%why, "what was kept cannot be removed now");
             }
-        };
-        if let Err(why) = std::thread::Builder::new().name("kept".into()).spawn(work) {
-            tracing::warn!(%why, "what was kept is removed at the end of the resync");
         }
+    };
+    if let Err(why) = std::thread::Builder::new().name("kept".into()).spawn(work) {
+        tracing::warn!(%why, "what was kept is removed at the end of the resync");
     }
 }

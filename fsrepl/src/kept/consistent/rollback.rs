@@ -4,12 +4,15 @@
 //! 1. Names: what is in the way is moved aside, directories that have to move are taken out of the tree, then everything
 //!    gets its names. An object is found by its handle, wherever it is.
 //! 2. Content and sizes. 3. Attributes: nothing changes a time after that.
-//! 4. On the disk; what is left aside goes.
+//! 4. The tree is flushed and the log is marked obsolete. Only then are the leftovers removed:
+//!    records may refer to them, so steps 1 to 3 could not be repeated afterwards.
 
 use super::log::{Attributes, Object, UndoLog, UndoRecord};
-use super::{CLONES, GONE, Stage, directory, home};
+use super::{ASIDE, CLONES, Consistency, GONE, Stage, directory, home};
 use crate::apply::{own, read_xattrs};
+use crate::faults::io_point;
 use crate::id::Stamp;
+use crate::identity::boot_id;
 use crate::objects::flags::freely;
 use crate::objects::trees::{names_in, open_plain, place_of, remove_tree};
 use crate::objects::{Kind, credentials, flags, set_mtime};
@@ -26,9 +29,6 @@ use std::io;
 use std::sync::atomic::AtomicBool;
 use uuid::Uuid;
 
-/// What is in the way, until the end.
-const ASIDE: &CStr = c"aside";
-
 /// What was put back.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restored {
@@ -42,6 +42,9 @@ pub struct Restored {
     pub objects: u64,
     /// Bytes of content that were written back; shared blocks are not counted.
     pub bytes: u64,
+    /// The restored data is only guaranteed to hold flushed writes.
+    #[serde(default)]
+    pub crash_consistent: bool,
 }
 
 /// A name as it has to be.
@@ -106,11 +109,11 @@ pub fn put_back(root: BorrowedFd<'_>, hidden: &OwnedFd) -> io::Result<Restored> 
     let missing = || io::Error::new(io::ErrorKind::NotFound, "no consistent state is kept");
     let home = home(hidden)?.ok_or_else(missing)?;
     let mut wanted = SavedState::default();
-    let log =
+    let mut log =
         UndoLog::open(&home, |record, payload| wanted.see(record, payload))?.ok_or_else(missing)?;
     match &log.header().stage {
-        Stage::Keeping => {}
-        Stage::Prepared => return Err(missing()),
+        Stage::Keeping => log.check()?,
+        Stage::Prepared => wanted = SavedState::default(),
         Stage::GivenUp(why) => {
             return Err(io::Error::new(
                 io::ErrorKind::NotFound,
@@ -118,7 +121,6 @@ pub fn put_back(root: BorrowedFd<'_>, hidden: &OwnedFd) -> io::Result<Restored> 
             ));
         }
     }
-    log.check()?;
     wanted.one_place_each();
     let aside = directory(&home, ASIDE)?;
     let number = names_in(&aside)?
@@ -138,7 +140,10 @@ pub fn put_back(root: BorrowedFd<'_>, hidden: &OwnedFd) -> io::Result<Restored> 
     back.names(&wanted.names)?;
     back.content(&wanted, &log)?;
     back.attributes(&wanted.attributes)?;
+    io_point("rollback-flush")?;
     sys::syncfs(root)?;
+    log.set_stage_after_flush(Stage::Prepared, &boot_id().unwrap_or_default())?;
+    back.done.crash_consistent = log.header().consistency == Consistency::Crash;
     back.clear(hidden)?;
     sys::syncfs(root)?;
     Ok(back.done)
@@ -204,6 +209,7 @@ impl Back<'_> {
                     if named.was.as_ref().is_some_and(|(was, _)| *was == there) {
                         continue;
                     }
+                    io_point("rollback-unlink")?;
                     self.set_aside(&dir, &named.name)?;
                     self.done.names += 1;
                 }
@@ -225,6 +231,7 @@ impl Back<'_> {
             })?;
         }
         for (named, was, directory) in missing {
+            io_point("rollback-link")?;
             let dir = self.needed(&named.dir, libc::O_RDONLY | libc::O_DIRECTORY)?;
             if directory {
                 let it = self.needed(was, libc::O_RDONLY | libc::O_DIRECTORY)?;
@@ -307,6 +314,7 @@ impl Back<'_> {
             }
             rustix::fs::ftruncate(&file, attributes.size)?;
             for piece in pieces {
+                io_point("rollback-content")?;
                 self.piece(&file, piece, log)?;
             }
         }
@@ -347,6 +355,7 @@ impl Back<'_> {
             let Some(fd) = self.plain(attributes)? else {
                 continue;
             };
+            io_point("rollback-attributes")?;
             restore(fd.as_fd(), attributes)?;
             self.done.objects += 1;
         }
@@ -357,6 +366,7 @@ impl Back<'_> {
     fn clear(&self, hidden: &OwnedFd) -> Sys<()> {
         let never = AtomicBool::new(false);
         for (place, name) in [(self.home, GONE), (self.home, ASIDE), (hidden, PARKED)] {
+            io_point("rollback-clear")?;
             remove_tree(place, name, &never)?;
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! A resync that is cut off anywhere, put back: the tree is what it was, judged by code that shares nothing with this.
 
-use super::{Keep, Stage, UndoHeader, discard, look, prepare, put_back, tidy};
+use super::{Consistency, Keep, Stage, UndoHeader, discard, look, prepare, put_back, tidy};
 use crate::apply::HIDDEN;
 use crate::resync::Plan;
 use crate::resync::tests::act::{Actor, Rng};
@@ -29,6 +29,7 @@ fn header(budget: u64) -> UndoHeader {
         since: "2026-11-27T00:00:00Z".into(),
         boot: BOOT.into(),
         budget,
+        consistency: Consistency::Full,
     }
 }
 

@@ -1,0 +1,283 @@
+//! Decides whether a replica's data is fully consistent or only crash-consistent, and which
+//! pre-resync snapshot a session takes (ADR 63).
+//!
+//! A new boot ID alone does not distinguish a clean reboot from a power cut. An engine that stops
+//! cleanly therefore flushes the tree and writes a [`FlushRecord`]. Without a matching record, data
+//! from an earlier boot is assumed to be crash-consistent.
+
+use crate::identity::{self, Identity, boot_id};
+use crate::kept::consistent::{self, Consistency, Shown, ShownState, Stage};
+use crate::report::Data;
+use rustix::fd::OwnedFd;
+use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, statat, unlinkat};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use std::ffi::CStr;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::time::{Duration, UNIX_EPOCH};
+use uuid::Uuid;
+
+const FILE: &CStr = c"flushed";
+/// Upper bound for reading the record, in bytes.
+const MAX_SIZE: u64 = 512;
+const SCHEMA: u32 = 1;
+
+/// Durable evidence that the whole tree is on disk. It applies only while the identity has the same
+/// generation and session number, because the tree of a secondary changes only in a new session. A
+/// primary removes it before it accepts writes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct FlushRecord {
+    schema: u32,
+    generation: Uuid,
+    session: u64,
+    /// Flushing does not bring back what an earlier crash has lost.
+    consistency: Consistency,
+}
+
+impl FlushRecord {
+    pub fn new(identity: &Identity, consistency: Consistency) -> FlushRecord {
+        FlushRecord {
+            schema: SCHEMA,
+            generation: identity.current,
+            session: identity.session,
+            consistency,
+        }
+    }
+
+    /// Reads the record. A missing, torn or unknown one is `None`.
+    pub fn load(hidden: &OwnedFd) -> Option<FlushRecord> {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = File::from(openat(hidden, FILE, flags, Mode::empty()).ok()?);
+        let mut bytes = Vec::new();
+        file.take(MAX_SIZE).read_to_end(&mut bytes).ok()?;
+        let record: FlushRecord = serde_json::from_slice(&bytes).ok()?;
+        (record.schema == SCHEMA).then_some(record)
+    }
+
+    /// Writes the record durably. The caller must have flushed the tree.
+    pub fn store(&self, hidden: &OwnedFd) -> io::Result<()> {
+        let flags =
+            OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let mut file = File::from(openat(hidden, FILE, flags, Mode::RUSR | Mode::WUSR)?);
+        file.write_all(&serde_json::to_vec(self)?)?;
+        file.sync_all()?;
+        Ok(fsync(hidden)?)
+    }
+
+    /// Removes the record durably, if there is one.
+    pub fn remove(hidden: &OwnedFd) -> io::Result<()> {
+        match unlinkat(hidden, FILE, AtFlags::empty()) {
+            Err(Errno::NOENT) => Ok(()),
+            other => Ok(other.and_then(|()| fsync(hidden))?),
+        }
+    }
+
+    /// Returns the recorded consistency if the record applies to `identity`.
+    fn consistency_of(&self, identity: &Identity) -> Option<Consistency> {
+        let applies = self.generation == identity.current && self.session == identity.session;
+        applies.then_some(self.consistency)
+    }
+}
+
+/// What to do about the pre-resync snapshot when a session starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SnapshotPlan {
+    /// The directory has never held a complete copy of this replica set.
+    NoData,
+    /// An earlier resync was interrupted. Its snapshot, if any, is the last usable state.
+    Continue,
+    /// The tree is usable as it is and becomes the snapshot.
+    Create {
+        generation: Uuid,
+        consistency: Consistency,
+        /// The tree is known to be on disk already.
+        is_flushed: bool,
+    },
+}
+
+/// Plans the snapshot of the replica `local` in the current boot, `boot`. `lost_power` is the
+/// result of [`Identity::lost_power`]. A crash affects the label, never whether a snapshot is taken.
+pub(super) fn plan_snapshot(
+    local: Option<&Identity>,
+    record: Option<&FlushRecord>,
+    boot: &str,
+    lost_power: bool,
+) -> SnapshotPlan {
+    let Some(local) = local.filter(|local| !local.current.is_nil()) else {
+        return SnapshotPlan::NoData;
+    };
+    if local.data() == Data::Inconsistent {
+        return SnapshotPlan::Continue;
+    }
+    let recorded = record.and_then(|record| record.consistency_of(local));
+    // `lost_power` alone would miss a primary that crashed while it was degraded.
+    let assumed = if lost_power || local.boot_id != boot {
+        Consistency::Crash
+    } else {
+        Consistency::Full
+    };
+    SnapshotPlan::Create {
+        generation: local.current,
+        consistency: recorded.unwrap_or(assumed),
+        is_flushed: recorded.is_some(),
+    }
+}
+
+/// Records the clean stop of a secondary that has closed its session and flushed the tree.
+pub(super) fn record_secondary_stop(hidden: &OwnedFd, identity: &Identity) {
+    let boot = boot_id().unwrap_or_default();
+    let (record, lost_power) = (FlushRecord::load(hidden), identity.lost_power(&boot));
+    if let SnapshotPlan::Create {
+        consistency,
+        is_flushed: false,
+        ..
+    } = plan_snapshot(Some(identity), record.as_ref(), &boot, lost_power)
+    {
+        record_stop(hidden, identity, consistency);
+    }
+}
+
+/// Records the clean stop of a primary that has flushed the tree. The application has run on this
+/// data, so an earlier crash no longer matters.
+pub(super) fn record_primary_stop(hidden: &OwnedFd, identity: &Identity) {
+    record_stop(hidden, identity, Consistency::Full);
+}
+
+/// A failure is only logged: without the record, the next snapshot gets the weaker label.
+fn record_stop(hidden: &OwnedFd, identity: &Identity, consistency: Consistency) {
+    if let Err(err) = FlushRecord::new(identity, consistency).store(hidden) {
+        tracing::warn!(%err, "failed to record a clean stop; after a reboot this copy counts as crash-consistent");
+    }
+}
+
+/// Returns true if the data is outdated and recorded as crash-consistent, as it is after a rollback
+/// to a crash-consistent snapshot.
+pub(super) fn is_crash_consistent(hidden: &OwnedFd, identity: &Identity) -> bool {
+    identity.data() == Data::Outdated
+        && FlushRecord::load(hidden).and_then(|record| record.consistency_of(identity))
+            == Some(Consistency::Crash)
+}
+
+/// Describes the snapshot of an unfinished resync, or why there is none. Returns `None` if no
+/// resync is unfinished, and during the initial copy. `budget` is the configured one, if known.
+pub(super) fn snapshot_status(
+    hidden: &OwnedFd,
+    identity: &Identity,
+    budget: Option<u64>,
+) -> Option<Shown> {
+    if identity.data() != Data::Inconsistent || identity.current.is_nil() {
+        return None;
+    }
+    // A missing snapshot is derived rather than recorded, because the disk may be full.
+    let missing = |reason: String| Shown {
+        state: ShownState::GivenUp,
+        reason: Some(reason),
+        generation: identity.current,
+        since: session_start(hidden),
+        budget_bytes: 0,
+        bytes: None,
+        crash_consistent: false,
+    };
+    let header = match consistent::look(hidden) {
+        Ok(Some(header)) if header.generation == identity.current => header,
+        Ok(_) if budget == Some(0) => {
+            let reason = "the keep budget is 0, or the module has several directories";
+            return Some(missing(reason.into()));
+        }
+        Ok(_) => {
+            let reason = "it is disabled, or the disk was full or failed (see the log)";
+            return Some(missing(reason.into()));
+        }
+        Err(err) => return Some(missing(format!("it cannot be read: {err}"))),
+    };
+    let is_crash = header.consistency_in(&boot_id().unwrap_or_default()) == Consistency::Crash;
+    let (state, reason) = match header.stage {
+        Stage::Prepared | Stage::Keeping => (ShownState::Kept, None),
+        Stage::GivenUp(reason) => (ShownState::GivenUp, Some(reason)),
+    };
+    Some(Shown {
+        state,
+        crash_consistent: is_crash && reason.is_none(),
+        reason,
+        generation: header.generation,
+        since: header.since,
+        budget_bytes: header.budget,
+        bytes: None,
+    })
+}
+
+/// Approximates the start of the last session by the time at which the identity was written.
+fn session_start(hidden: &OwnedFd) -> String {
+    let seconds = statat(hidden, identity::FILE, AtFlags::SYMLINK_NOFOLLOW)
+        .ok()
+        .and_then(|stat| u32::try_from(stat.st_mtime).ok())
+        .unwrap_or(0);
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_secs(seconds.into())).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn in_sync() -> Identity {
+        let mut identity = Identity::create("n");
+        identity.now_in_sync(identity::Side::Primary, "first".into());
+        identity
+    }
+
+    fn label(identity: &Identity, record: Option<&FlushRecord>, boot: &str) -> Consistency {
+        match plan_snapshot(Some(identity), record, boot, identity.lost_power(boot)) {
+            SnapshotPlan::Create { consistency, .. } => consistency,
+            other => panic!("no snapshot: {other:?}"),
+        }
+    }
+
+    #[test]
+    fn a_reboot_is_clean_only_with_a_matching_record() {
+        let mut identity = in_sync();
+        let record = FlushRecord::new(&identity, Consistency::Full);
+        assert_eq!(label(&identity, None, "first"), Consistency::Full);
+        assert_eq!(label(&identity, None, "second"), Consistency::Crash);
+        assert_eq!(label(&identity, Some(&record), "second"), Consistency::Full);
+        identity.session += 1;
+        assert_eq!(
+            label(&identity, Some(&record), "second"),
+            Consistency::Crash
+        );
+    }
+
+    #[test]
+    fn a_degraded_primary_is_crash_consistent_after_a_power_cut() {
+        let mut identity = in_sync();
+        identity.begin(Uuid::new_v4(), &[], "first".into());
+        assert_eq!(label(&identity, None, "second"), Consistency::Crash);
+    }
+
+    #[test]
+    fn the_label_survives_a_rollback() {
+        let mut identity = in_sync();
+        identity.follow("second".into());
+        assert_eq!(
+            plan_snapshot(Some(&identity), None, "third", false),
+            SnapshotPlan::Continue
+        );
+        let record = FlushRecord::new(&identity, Consistency::Crash);
+        identity.put_back(Uuid::new_v4());
+        assert_eq!(
+            label(&identity, Some(&record), "second"),
+            Consistency::Crash
+        );
+    }
+
+    #[test]
+    fn an_initial_copy_has_no_snapshot() {
+        let joining = Identity::join(&in_sync(), "m", "first");
+        for local in [None, Some(&joining)] {
+            assert_eq!(
+                plan_snapshot(local, None, "first", false),
+                SnapshotPlan::NoData
+            );
+        }
+    }
+}
