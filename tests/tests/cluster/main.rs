@@ -38,6 +38,7 @@ mod scripted_address;
 mod secondary_killed;
 mod several_directories;
 mod stale_instance;
+mod snapshot_after_reboot;
 mod stories;
 mod strangers;
 mod swap;

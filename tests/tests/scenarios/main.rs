@@ -52,6 +52,7 @@ mod session_cut;
 mod sigstop_primary;
 mod sigstop_secondary;
 mod slow_fsync_secondary;
+mod snapshot_faults;
 mod status_and_sync;
 mod strangers;
 mod terminations;

@@ -1,0 +1,438 @@
+//! The pre-resync snapshot survives reboots, power cuts and I/O errors at every step, or the status
+//! reports that it is gone. Restored data is compared with a copy made by `cp` before the resync.
+
+use serde_json::Value;
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::Output;
+use std::sync::Arc;
+use std::time::Duration;
+use tests::disk::Disk;
+use tests::engine::{PATIENCE, Start, command};
+use tests::files::copy_tree;
+use tests::lab::{Lab, scenario};
+use tests::pair::Pair;
+use tests::tree::{Ignore, differences};
+
+const LIMIT: Duration = Duration::from_secs(600);
+const FILES: u8 = 8;
+const FAIL: &str = "UNDERSTUDY_TEST_FAIL";
+/// Terminates the secondary when the whole resync has been applied but not yet recorded.
+const BEFORE_COMPLETION: &str = "done-before-record:1";
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Fault {
+    /// The engine dies and the host loses power.
+    Crash,
+    NoSpace,
+    Io,
+}
+
+impl Fault {
+    const ALL: [Fault; 3] = [Fault::Crash, Fault::NoSpace, Fault::Io];
+
+    /// Injects this fault at `point`, given as `NAME:COUNT`.
+    fn inject(self, start: Start, point: &str) -> Start {
+        match self {
+            Fault::Crash => start.env(FAIL, point),
+            Fault::NoSpace => start.env("UNDERSTUDY_TEST_ERROR", &format!("{point}:ENOSPC")),
+            Fault::Io => start.env("UNDERSTUDY_TEST_ERROR", &format!("{point}:EIO")),
+        }
+    }
+}
+
+/// A pair whose secondary can reboot and lose power.
+struct Rig {
+    pair: Pair,
+    disk: Disk,
+    boot: u32,
+    round: u8,
+    /// A copy of the secondary's tree before the resync.
+    expected: PathBuf,
+}
+
+impl Rig {
+    /// Starts a pair that is in sync.
+    fn new(lab: &Arc<Lab>) -> Rig {
+        let (a, b) = (lab.host("a"), lab.host("b"));
+        let dir_a = Disk::new(&a, "ext4", 256).at().join("data");
+        let disk = Disk::new(&b, "ext4", 256);
+        let pair = Pair::on(lab, a, b, dir_a, disk.at().join("data"));
+        let mut rig = Rig {
+            pair,
+            disk,
+            boot: 0,
+            round: 0,
+            expected: lab.dir.join("expected"),
+        };
+        rig.start_secondary(rig.receive());
+        rig.pair.primary = Some(rig.pair.mount().spawn());
+        rig.pair.primary().wait_ready();
+        rig.pair.wait_in_sync();
+        rig.modify();
+        rig.pair.sync();
+        rig
+    }
+
+    fn receive(&self) -> Start {
+        let boot = format!("boot-{}", self.boot);
+        self.pair.receive().env("UNDERSTUDY_TEST_BOOT_ID", &boot)
+    }
+
+    fn start_secondary(&mut self, start: Start) {
+        self.pair.secondary = Some(start.spawn());
+        self.pair.secondary().wait_ready();
+    }
+
+    fn stop_secondary(&mut self) {
+        self.pair.secondary.take().expect("it runs").stop();
+    }
+
+    fn start_primary(&mut self) {
+        self.pair.primary = Some(self.pair.mount().args(["--alone"]).spawn());
+    }
+
+    /// Drops everything that the secondary has not flushed.
+    fn cut_power(&mut self) {
+        let image = self.disk.image(&self.pair.b);
+        if let Some(mut secondary) = self.pair.secondary.take() {
+            secondary.kill();
+        }
+        self.disk.boot(&self.pair.b, image);
+        self.boot += 1;
+    }
+
+    /// Overwrites, truncates, creates, renames and removes files on the primary.
+    fn modify(&mut self) {
+        let (root, old) = (self.pair.mounted(), self.round);
+        self.round += 1;
+        let new = self.round;
+        fs::create_dir(root.join(format!("dir-{new}"))).expect("mkdir");
+        for n in 0..FILES {
+            let content = vec![new; 20_000 + 999 * usize::from((n + new) % 5)];
+            fs::write(root.join(format!("file-{n}")), &content).expect("write");
+            fs::write(root.join(format!("name-{new}-{n}")), &content).expect("write");
+            if old == 0 {
+                continue;
+            }
+            let previous = root.join(format!("name-{old}-{n}"));
+            if n % 2 == 0 {
+                fs::remove_file(previous).expect("remove");
+            } else {
+                fs::rename(previous, root.join(format!("dir-{new}/{n}"))).expect("rename");
+            }
+        }
+        if old > 0 {
+            fs::remove_dir_all(root.join(format!("dir-{old}"))).expect("remove");
+        }
+    }
+
+    /// Once the secondary is gone: copies its tree, changes the primary's, and stops the primary.
+    fn diverge(&mut self) {
+        let _ = fs::remove_dir_all(&self.expected);
+        copy_tree(&self.pair.replica(), &self.expected);
+        self.modify();
+        self.pair.primary.take().expect("it runs").stop();
+    }
+
+    /// Runs a resync until the secondary, started with `start`, dies. The primary then dies too.
+    fn resync_until_exit(&mut self, start: Start) {
+        self.start_secondary(start);
+        self.start_primary();
+        let mut secondary = self.pair.secondary.take().expect("it runs");
+        assert!(!secondary.wait_exit(PATIENCE).success());
+        self.pair.primary.take().expect("it runs").kill();
+    }
+
+    fn interrupt_resync(&mut self) {
+        self.resync_until_exit(self.receive().env(FAIL, BEFORE_COMPLETION));
+        assert!(!self.differences().is_empty(), "the resync changed nothing");
+    }
+
+    fn differences(&self) -> Vec<String> {
+        differences(&self.expected, &self.pair.replica(), &Ignore::default())
+    }
+
+    fn run(&self, args: &[&str]) -> Output {
+        let output = command(&self.pair.b).args(args).output();
+        output.expect("run understudy")
+    }
+
+    fn text(&self, args: &[&str]) -> String {
+        String::from_utf8_lossy(&self.run(args).stdout).into_owned()
+    }
+
+    fn snapshot(&self) -> Value {
+        let kept: Value =
+            serde_json::from_str(&self.text(&["kept", "pair", "--json"])).expect("JSON");
+        kept["consistent"][0].clone()
+    }
+
+    fn restore(&self) -> Output {
+        self.run(&["kept", "pair", "restore"])
+    }
+
+    #[track_caller]
+    fn must_restore(&self) {
+        assert_eq!(self.snapshot()["state"], "kept", "{}", self.snapshot());
+        let output = self.restore();
+        assert!(output.status.success(), "{output:?}");
+        self.pair.secondary().wait_state("WAIT", "outdated");
+        assert_eq!(self.differences(), [""; 0]);
+        assert!(self.snapshot().is_null());
+    }
+
+    #[track_caller]
+    fn must_report_no_snapshot(&self) {
+        assert_eq!(self.snapshot()["state"], "given_up", "{}", self.snapshot());
+        let status = self.text(&["status", "pair"]);
+        assert!(status.contains("no pre-resync snapshot"), "{status}");
+        assert_eq!(self.restore().status.code(), Some(3));
+    }
+
+    /// Counts the faults that the secondary's engines have hit so far.
+    fn injected(&self) -> usize {
+        let log = self.pair.secondary().stderr();
+        let is_fault = |line: &&str| {
+            line.contains("a test injects") || line.contains("a test lets something end here")
+        };
+        log.lines()
+            .filter(is_fault)
+            .filter(|line| !line.contains("done-before-record"))
+            .count()
+    }
+
+    /// Lets the primary return and checks that both trees become equal.
+    fn heal(&mut self) {
+        self.start_primary();
+        self.pair.primary().wait_ready();
+        self.pair.wait_in_sync();
+        self.pair.must_be_equal();
+    }
+}
+
+fn write_and_fsync(path: &Path, content: &str) {
+    let mut file = File::create(path).expect("create");
+    file.write_all(content.as_bytes()).expect("write");
+    file.sync_all().expect("fsync");
+    let parent = File::open(path.parent().expect("a parent")).expect("open");
+    parent.sync_all().expect("fsync");
+}
+
+#[test]
+fn after_a_clean_reboot_the_snapshot_has_unflushed_writes() {
+    scenario("snapshot-reboot", LIMIT, |lab| {
+        let mut rig = Rig::new(lab);
+        fs::write(rig.pair.mounted().join("unflushed"), "applied").expect("write");
+        let arrived = rig.pair.replica().join("unflushed");
+        let has_arrived = || (fs::read(&arrived).ok()? == b"applied").then_some(());
+        tests::engine::wait_for(PATIENCE, has_arrived).expect("the write is replicated");
+        // The engine must flush by itself: the label promises it, whatever the host does next.
+        rig.stop_secondary();
+        rig.cut_power();
+        rig.diverge();
+        rig.interrupt_resync();
+        rig.start_secondary(rig.receive());
+        assert_eq!(rig.snapshot()["crash_consistent"], false);
+        rig.must_restore();
+        assert!(has_arrived().is_some());
+        rig.heal();
+        rig.pair.finish();
+    });
+}
+
+#[test]
+fn after_a_power_cut_the_snapshot_is_crash_consistent() {
+    scenario("snapshot-power-cut", LIMIT, |lab| {
+        let mut rig = Rig::new(lab);
+        // Created after the last checkpoint, so the power cut also loses their object IDs.
+        write_and_fsync(&rig.pair.mounted().join("flushed"), "durable");
+        rig.modify();
+        rig.cut_power();
+        // A clean stop after the crash must not upgrade the label.
+        rig.start_secondary(rig.receive());
+        rig.stop_secondary();
+        fs::write(rig.pair.mounted().join("flushed"), "changed later").expect("write");
+        rig.diverge();
+
+        // The second round is a full comparison that starts from the restored data.
+        for _ in 0..2 {
+            rig.interrupt_resync();
+            rig.cut_power();
+            rig.interrupt_resync();
+            rig.start_secondary(rig.receive());
+            assert_eq!(rig.snapshot()["crash_consistent"], true);
+            for verb in ["kept", "status"] {
+                let text = rig.text(&[verb, "pair"]);
+                assert!(text.contains("crash-consistent"), "{text}");
+            }
+            rig.must_restore();
+            let flushed = fs::read_to_string(rig.pair.replica().join("flushed"));
+            assert_eq!(flushed.expect("read"), "durable");
+            let status = rig.text(&["status", "pair"]);
+            assert!(status.contains("crash-consistent"), "{status}");
+            rig.stop_secondary();
+        }
+        rig.start_secondary(rig.receive());
+        rig.heal();
+        assert!(!rig.text(&["status", "pair"]).contains("crash-consistent"));
+        rig.pair.finish();
+    });
+}
+
+#[test]
+fn a_disabled_snapshot_is_reported() {
+    scenario("snapshot-disabled", LIMIT, |lab| {
+        let mut rig = Rig::new(lab);
+        rig.stop_secondary();
+        rig.diverge();
+        let receive = |rig: &Rig| rig.receive().args(["--keep-budget", "0"]);
+        rig.resync_until_exit(receive(&rig).env(FAIL, BEFORE_COMPLETION));
+        rig.start_secondary(receive(&rig));
+        rig.must_report_no_snapshot();
+    });
+}
+
+/// What is left when the primary is lost after a fault during saving.
+#[derive(Clone, Copy, Debug)]
+enum Outcome {
+    /// The session was never recorded, and the tree is unchanged.
+    Untouched,
+    Restorable,
+    /// The snapshot was abandoned so that the resync could continue.
+    Reported,
+}
+
+/// Injects `fault` at each step of saving.
+fn fault_while_saving(name: &'static str, fault: Fault) {
+    use Outcome::{Reported, Restorable, Untouched};
+    // The outcomes of a crash, ENOSPC and EIO.
+    let steps = [
+        ("snapshot-create:1", [Untouched, Reported, Restorable]),
+        ("snapshot-activate:1", [Restorable, Reported, Restorable]),
+        ("snapshot-append:9", [Restorable, Reported, Reported]),
+        ("snapshot-flush:4", [Restorable, Reported, Reported]),
+        ("snapshot-clone:1", [Restorable, Reported, Reported]),
+        ("snapshot-move:2", [Restorable, Reported, Reported]),
+        ("snapshot-abandon:1", [Restorable, Reported, Reported]),
+    ];
+    scenario(name, LIMIT, move |lab| {
+        let mut rig = Rig::new(lab);
+        for (done, (point, outcomes)) in steps.into_iter().enumerate() {
+            eprintln!("{fault:?} at {point}");
+            rig.stop_secondary();
+            rig.diverge();
+            let mut start = rig.receive().env(FAIL, BEFORE_COMPLETION);
+            if point.starts_with("snapshot-abandon") {
+                start = start.args(["--keep-budget", "64KiB"]);
+            }
+            rig.resync_until_exit(fault.inject(start, point));
+            rig.cut_power();
+            rig.start_secondary(rig.receive());
+            assert_eq!(rig.injected(), done + 1, "{point} was not reached");
+            match outcomes[fault as usize] {
+                Untouched => {
+                    assert_eq!(rig.differences(), [""; 0]);
+                    rig.pair.secondary().wait_state("WAIT", "outdated");
+                }
+                Restorable => rig.must_restore(),
+                Reported => rig.must_report_no_snapshot(),
+            }
+            rig.heal();
+        }
+        rig.pair.finish();
+    });
+}
+
+#[test]
+fn a_crash_while_saving() {
+    fault_while_saving("snapshot-save-crash", Fault::Crash);
+}
+
+#[test]
+fn no_space_while_saving() {
+    fault_while_saving("snapshot-save-enospc", Fault::NoSpace);
+}
+
+#[test]
+fn an_io_error_while_saving() {
+    fault_while_saving("snapshot-save-eio", Fault::Io);
+}
+
+/// All faults hit one rollback, which must make progress and end with the right data.
+#[test]
+fn a_rollback_can_be_repeated_after_a_fault_at_any_step() {
+    scenario("snapshot-rollback", LIMIT, |lab| {
+        let mut rig = Rig::new(lab);
+        rig.stop_secondary();
+        rig.diverge();
+        rig.interrupt_resync();
+        let points = [
+            "rollback-unlink:2",
+            "rollback-link:2",
+            "rollback-content:3",
+            "rollback-attributes:3",
+            "rollback-flush:1",
+            "rollback-clear:2",
+            "rollback-record:1",
+        ];
+        for point in points {
+            for fault in Fault::ALL {
+                eprintln!("{fault:?} at {point}");
+                rig.start_secondary(fault.inject(rig.receive(), point));
+                let injected = rig.injected();
+                assert_eq!(rig.snapshot()["state"], "kept");
+                assert!(!rig.restore().status.success());
+                assert_eq!(rig.injected(), injected + 1);
+                if fault == Fault::Crash {
+                    rig.cut_power();
+                } else {
+                    rig.stop_secondary();
+                }
+            }
+            // The primary returns to a half-restored tree and is lost again.
+            if ["rollback-link:2", "rollback-clear:2"].contains(&point) {
+                rig.interrupt_resync();
+            }
+        }
+        rig.start_secondary(rig.receive());
+        assert_eq!(rig.snapshot()["crash_consistent"], false);
+        rig.must_restore();
+        rig.heal();
+        rig.pair.finish();
+    });
+}
+
+/// A snapshot that could not be discarded must never be restored over newer data.
+#[test]
+fn a_stale_snapshot_is_never_restored() {
+    scenario("snapshot-discard", LIMIT, |lab| {
+        let mut rig = Rig::new(lab);
+        for point in ["snapshot-discard:1", "snapshot-discarded:1"] {
+            for fault in Fault::ALL {
+                eprintln!("{fault:?} at {point}");
+                let injected = rig.injected();
+                rig.stop_secondary();
+                rig.diverge();
+                let start = fault.inject(rig.receive(), point);
+                if fault == Fault::Crash {
+                    rig.resync_until_exit(start);
+                    rig.cut_power();
+                    rig.start_secondary(rig.receive());
+                    assert_eq!(rig.restore().status.code(), Some(3));
+                } else {
+                    rig.start_secondary(start);
+                }
+                rig.heal();
+                assert_eq!(rig.injected(), injected + 1);
+                assert!(rig.snapshot().is_null());
+            }
+        }
+        rig.stop_secondary();
+        rig.diverge();
+        rig.interrupt_resync();
+        rig.start_secondary(rig.receive());
+        rig.must_restore();
+    });
+}
