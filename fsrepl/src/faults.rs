@@ -2,6 +2,7 @@
 //! is announced once.
 
 use rustix::io::Errno;
+use std::io::Write;
 use std::sync::OnceLock;
 use std::sync::atomic::{
     AtomicU32, AtomicU64,
@@ -62,6 +63,42 @@ pub fn io_point(name: &str) -> Result<(), Errno> {
             Err(*err)
         }
         _ => Ok(()),
+    }
+}
+
+/// Marks a step that changes or flushes the disk. Call it directly before the system call, and
+/// handle its error like that call's.
+///
+/// `UNDERSTUDY_TEST_STEP=NAME:COUNT:FAULT` fails the COUNTth step called NAME, once. FAULT is
+/// `crash`, `enospc` or `eio`. With any value, every step is printed to standard error, so a test
+/// can list the steps of a procedure with `UNDERSTUDY_TEST_STEP=trace`.
+///
+/// # Errors
+/// The injected error. Release builds never fail.
+#[inline]
+pub fn step(name: &str) -> Result<(), Errno> {
+    if !cfg!(debug_assertions) {
+        return Ok(());
+    }
+    static SETTING: OnceLock<Option<String>> = OnceLock::new();
+    static SEEN: AtomicU64 = AtomicU64::new(0);
+    let Some(setting) = SETTING.get_or_init(|| asked("UNDERSTUDY_TEST_STEP")) else {
+        return Ok(());
+    };
+    // Not `tracing`: short-lived commands have no subscriber.
+    let print = |line: String| drop(std::io::stderr().write_all(line.as_bytes()));
+    print(format!("test step: {name}\n"));
+    let [wanted, count, fault] = setting.split(':').collect::<Vec<_>>()[..] else {
+        return Ok(());
+    };
+    if wanted != name || count.parse() != Ok(SEEN.fetch_add(1, SeqCst) + 1) {
+        return Ok(());
+    }
+    print(format!("test fault: {setting}\n"));
+    match fault {
+        "enospc" => Err(Errno::NOSPC),
+        "eio" => Err(Errno::IO),
+        _ => std::process::abort(),
     }
 }
 
