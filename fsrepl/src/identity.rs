@@ -476,8 +476,10 @@ fn read(root: impl AsFd) -> io::Result<Vec<u8>> {
 /// must not keep a node from recording that it goes on alone.
 fn write(root: impl AsFd, bytes: &[u8]) -> io::Result<()> {
     let hidden = hidden_directory(root)?;
+    crate::faults::step("identity-write")?;
     fill_spare(&hidden, bytes)?;
     crate::faults::point("identity");
+    crate::faults::step("identity-rename")?;
     match renameat_with(&hidden, NEW, &hidden, FILE, RenameFlags::EXCHANGE) {
         Ok(()) => {}
         // The first one of this replica, or a file system without exchange.
@@ -488,6 +490,7 @@ fn write(root: impl AsFd, bytes: &[u8]) -> io::Result<()> {
         }
         Err(why) => return Err(why.into()),
     }
+    crate::faults::step("identity-flush")?;
     Ok(fsync(&hidden)?)
 }
 

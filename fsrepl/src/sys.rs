@@ -444,6 +444,7 @@ pub fn fallocate(fd: BorrowedFd<'_>, mode: i32, offset: u64, length: u64) -> Sys
 
 /// Whole-file-system flush of the file system that holds `fd`.
 pub fn syncfs(fd: impl AsFd) -> Sys<()> {
+    crate::faults::step("syncfs")?;
     // SAFETY: touches no memory.
     check(unsafe { libc::syncfs(fd.as_fd().as_raw_fd()) }).map(drop)
 }

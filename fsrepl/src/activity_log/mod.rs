@@ -148,6 +148,7 @@ impl ActivityLog {
     /// This replica equals its peer, and both have all objects up to `floor`: nothing stays marked. For a node that follows:
     /// nobody may mark what still counts while this runs.
     pub fn equal(&self, floor: ObjectId) -> io::Result<()> {
+        crate::faults::step("log-clear")?;
         // What a failed write left on the disk is written over first.
         self.settle(self.core.lock())?;
         let mut core = self.core.lock();
@@ -405,6 +406,7 @@ impl ActivityLog {
 
     /// Takes marks of the peer over, as fine as they are there: many at once are no storm.
     pub fn adopt(&self, keys: impl Iterator<Item = MarkKey>) -> io::Result<()> {
+        crate::faults::step("log-adopt")?;
         let op = self.begin();
         let mut core = self.core.lock();
         if core.closed {

@@ -210,9 +210,11 @@ pub fn replace(place: &impl LogDirectory, log: &mut RingLog) -> io::Result<()> {
 }
 
 fn make(place: &impl LogDirectory, blocks: &[Block]) -> io::Result<Box<dyn Disk>> {
+    crate::faults::step("log-create")?;
     let file = place.create(NEW, blocks)?;
     place.flush(&file)?;
     let disk = place.open(NEW)?;
+    crate::faults::step("log-rename")?;
     place.rename(NEW, NAME)?;
     place.flush_names()?;
     Ok(disk)

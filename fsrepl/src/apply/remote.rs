@@ -114,6 +114,7 @@ fn write(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
         "keep",
         objects.before_content(&*live, op.offset, op.offset + op.payload.len() as u64),
     )?;
+    told("write", crate::faults::step("apply-write"))?;
     let mut done = 0;
     while done < op.payload.len() {
         match rustix::io::pwrite(fd, &op.payload[done..], op.offset + done as u64) {
@@ -177,6 +178,7 @@ pub(crate) fn make_new(
         target,
     };
     told("keep", objects.before_name(dir, &path))?;
+    told("create", crate::faults::step("apply-create"))?;
     let made = match make(dir, &path, &new) {
         Err(Errno::EXIST) if has_whiteout(objects, dir, &path, create) => open_path(dir, &path),
         other => other,

@@ -169,12 +169,14 @@ fn move_names(root: BorrowedFd<'_>, to: &OwnedFd) -> io::Result<bool> {
             }
         }
     }
+    crate::faults::step("move-flush")?;
     rustix::fs::fsync(root)?;
     rustix::fs::fsync(to)?;
     Ok(all)
 }
 
 fn rename(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>) -> Sys<()> {
+    crate::faults::step("move-name")?;
     let it = open_plain(from, name)?;
     let fds: Vec<_> = it.iter().map(AsFd::as_fd).chain([from]).collect();
     freely(&fds, || {

@@ -185,6 +185,7 @@ fn file(
 }
 
 fn content(source: BorrowedFd<'_>, made: BorrowedFd<'_>, size: u64) -> Sys<()> {
+    crate::faults::step("copy-file")?;
     rustix::fs::ftruncate(made, size)?;
     if rustix::fs::ioctl_ficlone(made, source).is_ok() {
         return Ok(());

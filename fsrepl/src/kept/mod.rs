@@ -171,6 +171,7 @@ impl Keeping {
             match mkdirat(&home, &id, Mode::RWXU) {
                 Ok(()) => {
                     let own = copy::directory(home.as_fd(), &id)?;
+                    crate::faults::step("copy-create")?;
                     mkdirat(&own, TREE, Mode::RWXU)?;
                     let tree = copy::directory(own.as_fd(), TREE)?;
                     return Ok(Keeping {
@@ -253,9 +254,12 @@ impl Manifest {
         let flags =
             OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let mut file = File::from(openat(&own, NEXT, flags, Mode::RUSR | Mode::WUSR)?);
+        crate::faults::step("manifest-write")?;
         file.write_all(&serde_json::to_vec_pretty(self)?)?;
         file.sync_all()?;
+        crate::faults::step("manifest-rename")?;
         rustix::fs::renameat(&own, NEXT, &own, MANIFEST)?;
+        crate::faults::step("manifest-flush")?;
         rustix::fs::fsync(&own)?;
         Ok(rustix::fs::fsync(home)?)
     }

@@ -141,9 +141,11 @@ impl Registry {
     fn write(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         fs::create_dir_all(&self.records)?;
         let new = path.with_extension("new");
+        crate::faults::step("record-write")?;
         let mut file = File::create(&new)?;
         file.write_all(bytes)?;
         file.sync_all()?;
+        crate::faults::step("record-rename")?;
         fs::rename(&new, path)?;
         File::open(&self.records)?.sync_all()
     }

@@ -101,6 +101,7 @@ pub fn remove_tree(parent: &OwnedFd, name: &CStr, stop: &AtomicBool) -> Sys<()> 
 }
 
 fn remove(dir: &OwnedFd, name: &CStr, flags: AtFlags) -> Sys<()> {
+    crate::faults::step("remove")?;
     match rustix::fs::unlinkat(dir, name, flags) {
         Err(Errno::PERM) => {
             let it = open_plain(dir.as_fd(), name)?;

@@ -11,6 +11,7 @@ use std::sync::atomic::{Ordering::Relaxed, Ordering::SeqCst};
 impl Table {
     /// Makes everything known so far durable, with `floor` (which never goes back: a lower one changes nothing).
     pub fn commit(&self, floor: ObjectId) -> io::Result<()> {
+        crate::faults::step("table-commit")?;
         self.write(Some(floor))?;
         if self.count.load(Relaxed) > OBJECTS_IN_MEMORY {
             self.trim();

@@ -31,6 +31,7 @@ impl Target {
                 "keep",
                 objects.before_size(&*live, stat.st_size as u64, size),
             )?;
+            told("resync", crate::faults::step("apply-truncate"))?;
             told("truncate", rustix::fs::ftruncate(fd, size))?;
             stamped = true;
         }

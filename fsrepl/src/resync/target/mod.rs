@@ -365,6 +365,7 @@ impl Target {
             Kind::Directory => Aspect::Entries,
             Kind::Symlink | Kind::Special => Aspect::Attrs,
         };
+        told("resync", crate::faults::step("resync-mark"))?;
         let op = activity_log.begin();
         op.mark_keys(objects.map(|(id, kind)| MarkKey::object(aspect(kind), id)))
             .map_err(|why| {
@@ -450,6 +451,7 @@ impl Target {
         path: &CStr,
         loose: u64,
     ) -> Result<(), ApplyError> {
+        told("resync", crate::faults::step("resync-place"))?;
         let place = parked_name(id);
         if kind == Kind::Directory {
             self.move_directory(objects, dir, id, path, loose)?;
@@ -623,6 +625,7 @@ impl Target {
         told("keep", objects.before_name(dir, path))?;
         told("keep", objects.before_unlocking(fds.iter().copied()))?;
         let mut moved = freely(&fds, || {
+            crate::faults::step("resync-park")?;
             rustix::fs::renameat(dir, path, &self.parked, place)
         });
         if matches!(moved, Err(Errno::NOSPC | Errno::DQUOT)) {
@@ -734,9 +737,12 @@ impl Target {
 
     /// A new parking directory; the old one lies in it under the name `aside`.
     fn renew(&mut self, aside: &CStr) -> Sys<()> {
+        crate::faults::step("resync-purge")?;
         rustix::fs::mkdirat(&self.hidden, NEXT, Mode::RWXU)?;
         let next = open_directory(&self.hidden, NEXT)?;
+        crate::faults::step("resync-purge")?;
         rustix::fs::renameat(&self.hidden, PARKED, &next, aside)?;
+        crate::faults::step("resync-purge")?;
         rustix::fs::renameat(&self.hidden, NEXT, &self.hidden, PARKED)?;
         self.parked = next;
         Ok(())
