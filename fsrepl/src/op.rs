@@ -267,6 +267,13 @@ pub enum Question {
     /// The objects that this session's resync had to make anew, or of which it cannot say what is in them, since
     /// the last time this was asked.
     Made,
+    /// Requests a conflict copy before the resync, because the primary was modified out of band.
+    PreserveModified {
+        /// Identifies the request when a later session repeats it.
+        request: Stamp,
+        /// The objects that need no copy, as sorted, inclusive ranges.
+        unmodified: Vec<(ObjectId, ObjectId)>,
+    },
     /// Everything of these objects but their content, for `verify`. The answer may end early: the rest is asked again.
     Details(Vec<ObjectId>),
     /// Names in a directory that sort behind `after`, for `verify`.
@@ -329,6 +336,8 @@ pub enum Said {
     },
     /// What has to be sent from the beginning. Full answers are followed by another one to the same question.
     Made(Vec<Made>),
+    /// Sent after the conflict copy is flushed, or with the reason for its failure.
+    PreservedModified(Result<(), String>),
     /// None for an object that is not there.
     Details(Vec<Option<Detail>>),
     /// None where there is no such directory.

@@ -202,7 +202,7 @@ fn give_back(tree: &OwnedFd, root: BorrowedFd<'_>, exclude: &Exclude) -> io::Res
 }
 
 /// The directory above `path`, made if need be.
-fn above(tree: &OwnedFd, root: BorrowedFd<'_>, path: &Path) -> Sys<OwnedFd> {
+pub(super) fn above(tree: &OwnedFd, root: BorrowedFd<'_>, path: &Path) -> Sys<OwnedFd> {
     let (mut from, mut to) = (rustix::io::dup(tree)?, rustix::io::dup(root)?);
     for part in path.parent().into_iter().flat_map(Path::components) {
         let name = CString::new(part.as_os_str().as_bytes()).map_err(|_| Errno::INVAL)?;
@@ -218,7 +218,7 @@ fn above(tree: &OwnedFd, root: BorrowedFd<'_>, path: &Path) -> Sys<OwnedFd> {
 }
 
 /// Calls `each` with directory, name and path of everything; true: it is a directory to be walked as well.
-fn walk(
+pub(crate) fn walk(
     tree: BorrowedFd<'_>,
     mut each: impl FnMut(BorrowedFd<'_>, &CStr, &Path) -> Sys<bool>,
 ) -> io::Result<()> {

@@ -7,11 +7,15 @@ mod changed;
 pub mod consistent;
 pub mod copy;
 mod newest;
+mod selected;
 
 pub use aside::{announce, count, move_aside};
 pub use changed::{fits_whole, keep_changes, names_anything};
 pub use copy::CopyError;
 pub use newest::{NewestFile, NewestFiles};
+pub use selected::keep_selected;
+
+pub(crate) use aside::walk;
 
 use crate::apply::Exclude;
 use crate::limits::{KEPT_MANIFEST, KEPT_SHARE};

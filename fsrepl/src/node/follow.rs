@@ -3,16 +3,18 @@
 mod admit;
 mod keepalive;
 mod preserve;
+mod untracked;
 
 use super::change::Change;
 use super::identity::{Identity, Side, boot_id};
+use super::markers::Marker;
 use super::options::ReceiveOptions;
 use super::registry::Registry;
 use super::status::StatusCell;
 use super::{consistency, rollback, underneath};
 use crate::activity_log::{ActivityLog, Aspect, MarkKey};
 use crate::apply::Exclude;
-use crate::id::ObjectId;
+use crate::id::{ObjectId, Stamp};
 use crate::kept::consistent;
 use crate::limits::{LAZY_TIMES, RESYNC_MARKS, SEAL_PATIENCE};
 use crate::objects::{Kind, Lazy, Objects};
@@ -63,6 +65,8 @@ pub(super) struct Follower {
     activity_log: Arc<ActivityLog>,
     /// Marks of changes made underneath that no session has asked for yet. Held while the marks are emptied or added to.
     underneath: Mutex<Vec<MarkKey>>,
+    /// The last request for a conflict copy that was completed. Held during the copy.
+    preserved_request: Mutex<Option<Stamp>>,
     identity: Mutex<Option<Identity>>,
     registry: Registry,
     pub status: StatusCell,
@@ -114,6 +118,7 @@ impl Follower {
             hidden,
             activity_log: Arc::new(activity_log),
             underneath: Mutex::default(),
+            preserved_request: Mutex::default(),
             identity: Mutex::new(identity),
             registry,
             status: StatusCell::new(report, line),
@@ -370,6 +375,7 @@ impl Follower {
             )
         };
         let snapshot = rollback::keep_on(&objects, &self.hidden, self.options.keep_budget);
+        let included = self.mark_newly_included(&exclude)?;
         let write_order = self.options.write_order.clone();
         let session = Session::new(
             objects.clone(),
@@ -392,7 +398,9 @@ impl Follower {
         let pulse = keepalive::start(self.clone(), session.clone(), timeout)?;
         let times = start_times(session.clone())?;
         let reader = FrameReader::new(receiver, established.opener);
-        let ended = match snapshot.and_then(|()| self.keep_what_loses(&session, &exclude, compare))
+        let ended = match snapshot
+            .and_then(|()| self.keep_what_loses(&session, &exclude, compare))
+            .and_then(|()| self.preserve_newly_included(&included, &exclude))
         {
             Ok(()) => session.serve(reader, &self.hidden, exclude),
             Err(why) => session.decline(reader, &why),
@@ -443,7 +451,7 @@ impl Follower {
     }
 
     /// What was changed here while no engine held the directory is marked, and undone by the next session; with `keep` it is kept aside.
-    pub fn look_underneath(&self, span: underneath::Span, keep: bool) {
+    pub fn look_underneath(&self, spans: &[underneath::Span], keep: bool) {
         let mut keys = Vec::new();
         let looked = self
             .objects()
@@ -459,11 +467,15 @@ impl Follower {
                         MarkKey::object(Aspect::Attrs, id),
                     ]),
                 };
-                underneath::look(&objects, span, &self.ending, mark).map_err(|why| why.to_string())
+                underneath::look(&objects, spans, &self.ending, mark).map_err(|why| why.to_string())
             });
+        // The next start repeats an interrupted scan, possibly as the primary.
+        if self.ending.load(SeqCst) {
+            return;
+        }
         let found = match looked {
             Ok(found) if found.changed > 0 => found,
-            Ok(_) => return,
+            Ok(_) => return Marker::Unscanned.remove(&self.hidden, spans),
             Err(why) => {
                 return tracing::warn!(
                     why,
@@ -482,8 +494,14 @@ impl Follower {
         // Held: a session that becomes in sync meanwhile empties the marks, these included.
         let mut underneath = self.underneath.lock();
         *underneath = keys.clone();
-        if let Err(why) = self.activity_log.begin().mark_keys(keys.into_iter()) {
-            tracing::error!(%why, "changes made underneath cannot be marked");
+        // If this node is promoted before the modifications are undone, it sends them to the peer.
+        let marked = Marker::Modified
+            .add(&self.hidden, spans)
+            .map_err(io::Error::from)
+            .and_then(|()| self.activity_log.begin().mark_keys(keys.into_iter()));
+        match marked {
+            Ok(()) => Marker::Unscanned.remove(&self.hidden, spans),
+            Err(why) => tracing::error!(%why, "changes made underneath cannot be marked"),
         }
         drop(underneath);
         if let Some(session) = self
@@ -574,6 +592,14 @@ impl Follower {
                     Question::Stats(ids) => Said::Stats(digest::stats(session.objects(), ids)),
                     Question::Marks(from) => self.marks(*from),
                     Question::Made => Said::Made(session.made()),
+                    Question::PreserveModified {
+                        request,
+                        unmodified,
+                    } => Said::PreservedModified(self.preserve_modified(
+                        session.objects(),
+                        *request,
+                        unmodified,
+                    )),
                     Question::Details(ids) => {
                         Said::Details(verify::details(session.objects(), ids))
                     }
@@ -694,6 +720,9 @@ impl Keeper for Follower {
         // Nothing is marked from here on; before the identity, which says that the marks count since now.
         let mut underneath = self.underneath.lock();
         let emptied = if underneath.is_empty() {
+            // The resync has undone every out-of-band modification that was found.
+            let undone = Marker::Modified.list(&self.hidden).unwrap_or_default();
+            Marker::Modified.remove(&self.hidden, &undone);
             self.activity_log.equal(floor)
         } else {
             // Found after this session had asked for the marks: for the next one, with all the others.

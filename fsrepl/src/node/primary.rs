@@ -3,6 +3,7 @@
 use super::identity::{Activity, Cache, Identity, Side, boot_id};
 use super::mount::{failed, open_hidden, take_over, unmount, volume};
 use super::options::{Ack, MountOptions, Outcome};
+use super::out_of_band::{self, OutOfBand};
 use super::over::{Mended, Over, ReadOnlyCover};
 use super::private::PrivateTree;
 use super::privilege::LowLatency;
@@ -106,9 +107,14 @@ fn replicate(
         .unwrap_or_default();
     let primary = Arc::new(Primary::new(options.ack, write_order, loss_sender));
     let hidden = open_hidden(tree)?;
-    let span = underneath::note_start(&hidden).map_err(|why| failed(&options.dir, why))?;
+    let spans = underneath::note_start(&hidden).map_err(|why| failed(&options.dir, why))?;
     let (activity_log, born) = open_journal(&hidden).map_err(|why| failed(&options.dir, why))?;
     let activity_log = Arc::new(activity_log);
+    if spans.is_empty() && identity.session > 0 {
+        tree.duplicate()
+            .and_then(|root| out_of_band::check_emptied(&root, &hidden, &activity_log))
+            .map_err(|err| failed(&options.dir, err))?;
+    }
     let mut volume = volume(options, tree, Some(&hidden))?;
     volume
         .objects
@@ -157,6 +163,7 @@ fn replicate(
         bulk: Mutex::default(),
         verify: Default::default(),
         writeback: Writeback::default(),
+        out_of_band: OutOfBand::open(&hidden, &spans).map_err(|err| failed(&options.dir, err))?,
     });
     match &options.clustered {
         // One write changes the state and the generation: an outdated or inconsistent copy is never
@@ -171,15 +178,12 @@ fn replicate(
     let control = control::Control::start(&options.places.run, &options.name, move |request| {
         answers::primary(&answering, request)
     })?;
-    if let Some(span) = span {
-        let looking = shared.clone();
-        let look = move || look_underneath(&looking, span);
-        if let Err(why) = std::thread::Builder::new()
+    if !spans.is_empty() {
+        let scanning = shared.clone();
+        std::thread::Builder::new()
             .name("underneath".into())
-            .spawn(look)
-        {
-            tracing::warn!(%why, "nobody looks for changes made while nothing was mounted");
-        }
+            .spawn(move || scanning.scan_out_of_band(&spans))
+            .map_err(|err| failed(&options.dir, err))?;
     }
     let outcome = serve(&shared, tree, stop, &report, losses);
     // A primary that has served returns `Ok` only after `leave` has flushed the tree.
@@ -198,18 +202,24 @@ fn replicate(
     outcome
 }
 
-/// What was changed while nothing was mounted is marked, and a session begins that heals it.
+/// Marks what was changed while the mount was briefly taken off, and starts a resync. `span` also
+/// covers the application's latest writes, so no conflict copy is requested.
 fn look_underneath(shared: &Arc<Shared>, span: underneath::Span) {
-    let found = underneath::look(&shared.volume.objects, span, &shared.ending, |id, kind| {
-        let op = shared.activity_log.begin();
-        let marked = op.mark_attrs(id).and_then(|()| match kind {
-            Kind::Directory => op.mark_entries(id),
-            _ => op.mark_extent(id, 0, u64::MAX),
-        });
-        if let Err(why) = marked {
-            tracing::error!(%why, %id, "a change made underneath cannot be marked");
-        }
-    });
+    let found = underneath::look(
+        &shared.volume.objects,
+        &[span],
+        &shared.ending,
+        |id, kind| {
+            let op = shared.activity_log.begin();
+            let marked = op.mark_attrs(id).and_then(|()| match kind {
+                Kind::Directory => op.mark_entries(id),
+                _ => op.mark_extent(id, 0, u64::MAX),
+            });
+            if let Err(why) = marked {
+                tracing::error!(%why, %id, "a change made underneath cannot be marked");
+            }
+        },
+    );
     match found {
         Ok(found) if found.changed > 0 => {
             tracing::warn!(changed = found.changed, paths = ?found.paths, "changed while nothing was mounted: brought to the secondary now");

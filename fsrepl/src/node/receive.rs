@@ -11,7 +11,7 @@ use super::options::{Listen, Outcome, ReceiveOptions};
 use super::over::{Over, ReadOnlyCover};
 use super::registry::Registry;
 use super::stop::{StopSignal, Wake};
-use super::{answers, control, keeping, rollback, underneath};
+use super::{answers, control, keeping, out_of_band, rollback, underneath};
 use crate::activity_log::{self, ActivityLog};
 use crate::kept;
 use crate::report::{EngineEvent, Failure, FailureKind, Reporter};
@@ -38,9 +38,13 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> Outcome {
     registry.check(tree.path(), identity.as_ref().map(|identity| identity.set))?;
     let hidden = open_hidden(&tree)?;
     let root = tree.duplicate().map_err(|why| failed(&options.dir, why))?;
-    let span = underneath::note_start(&hidden).map_err(|why| failed(&options.dir, why))?;
+    let spans = underneath::note_start(&hidden).map_err(|why| failed(&options.dir, why))?;
     let (activity_log, _) = ActivityLog::open(&hidden, activity_log::Limits::default())
         .map_err(|why| failed(&options.dir, why))?;
+    if spans.is_empty() && identity.as_ref().is_some_and(|local| local.session > 0) {
+        out_of_band::check_emptied(&root, &hidden, &activity_log)
+            .map_err(|err| failed(&options.dir, err))?;
+    }
     kept::tidy(&hidden).map_err(|why| failed(&options.dir, why))?;
     rollback::remove_stale(&hidden, identity.as_ref());
     let over = Arc::new(Over::lay(tree.path(), options.places.aside(&options.name))?);
@@ -53,11 +57,11 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> Outcome {
         registry,
         report.clone(),
     );
-    if let Some(span) = span {
+    if !spans.is_empty() {
         let looking = follower.clone();
         if let Err(why) = std::thread::Builder::new()
             .name("underneath".into())
-            .spawn(move || looking.look_underneath(span, true))
+            .spawn(move || looking.look_underneath(&spans, true))
         {
             tracing::warn!(%why, "nobody looks for changes made while nobody held the directory");
         }
@@ -100,7 +104,7 @@ fn stay_covered(
     );
     // What the primary sent lately is found as well, so nothing is kept aside: it may be all there is.
     let bare = underneath::on_demand(follower.hidden().try_clone()?, move |span| {
-        looking.look_underneath(span, false)
+        looking.look_underneath(&[span], false)
     })?;
     over.watch(move |found| match found {
         Ok(found) => {

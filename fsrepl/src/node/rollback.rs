@@ -262,6 +262,11 @@ impl Offline {
         }
         let root = self.tree().as_fd().try_clone_to_owned().map_err(failed)?;
         let objects = Objects::open(root, &hidden).map_err(failed)?;
-        put_back(&objects, &hidden, &identity, |change| self.store(change)).map(Some)
+        let done = put_back(&objects, &hidden, &identity, |change| self.store(change))?;
+        // The next start must not mistake the rollback for an out-of-band modification.
+        if let Err(err) = super::underneath::note_stop(&hidden) {
+            tracing::warn!(%err, "failed to record the end of the rollback");
+        }
+        Ok(Some(done))
     }
 }

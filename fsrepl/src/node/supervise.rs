@@ -79,6 +79,8 @@ pub(super) struct Shared {
     pub verify: super::verify_job::VerifySlot,
     /// Writes back the dirty pages of shared mappings while the directory is mounted.
     pub writeback: super::writeback::Writeback,
+    /// Modifications to the tree that did not go through the mount.
+    pub out_of_band: super::out_of_band::OutOfBand,
 }
 
 /// What the first contact brought.
@@ -160,6 +162,17 @@ impl Shared {
         self.retry.ring();
         self.verify.stop();
         self.primary.drop_peer("this node stops", "stopping");
+    }
+
+    /// Scans for modifications made in `spans`, while no engine held the directory.
+    pub fn scan_out_of_band(&self, spans: &[super::markers::Span]) {
+        let disconnect = || {
+            let reason = "the directory was changed while nothing was mounted";
+            self.primary.drop_peer(reason, "changed_underneath");
+        };
+        let objects = &self.volume.objects;
+        self.out_of_band
+            .scan(objects, &self.activity_log, spans, &self.ending, disconnect);
     }
 
     fn opening(&self) -> Opening {
@@ -478,6 +491,13 @@ impl Supervisor {
         compare: Compare,
     ) -> Option<Receiver<()>> {
         bulk.bind(shared.primary.clone(), self.epoch);
+        if let Err(reason) = self.protect_secondary(progress, &mut bulk, compare) {
+            shared.primary.drop_peer(
+                format!("the resync cannot start: {reason}"),
+                "resync_failed",
+            );
+            return None;
+        }
         let plan = match self.plan(shared, &mut bulk, compare) {
             Ok(plan) => plan,
             Err(why) => {
@@ -552,6 +572,33 @@ impl Supervisor {
                 None
             }
         }
+    }
+
+    /// Returns once a resync cannot replace the secondary's files with out-of-band modifications
+    /// without a conflict copy.
+    fn protect_secondary(
+        &self,
+        progress: &Progress,
+        bulk: &mut Bulk,
+        compare: Compare,
+    ) -> Result<(), String> {
+        let shared = &self.shared;
+        let is_connected = || shared.primary.attached() == Some(self.epoch);
+        // A first copy replaces nothing.
+        if compare != Compare::Attributes {
+            let everything = compare == Compare::Content
+                || shared.full_wanted.load(SeqCst)
+                || shared.activity_log.dirty().is_everything();
+            shared
+                .out_of_band
+                .wait_for_scan(everything, progress, is_connected);
+        }
+        if !is_connected() {
+            return Err("the session has ended".into());
+        }
+        shared
+            .out_of_band
+            .preserve_on_secondary(&shared.volume.objects, bulk, progress)
     }
 
     /// What this session has to look at. Read after the session has begun: an operation that marked before is in the
@@ -643,6 +690,9 @@ impl Supervisor {
         shared.activity_log.in_sync(seq);
         // What the resync has healed is marked until both disks are known to have it.
         shared.checkpoint_due.ring();
+        if let Ok(hidden) = crate::identity::hidden_directory(&shared.root) {
+            super::exclusions::record(&hidden, &shared.options.exclude);
+        }
         let to = shared.options.peer().unwrap_or_default();
         shared.status.set(
             State::Prim,

@@ -5,6 +5,8 @@
 //! finds what people and backups do; it proves nothing where the clock was set back or after a crash (then change
 //! tracking and comparing do).
 
+use super::markers::Marker;
+pub use super::markers::Span;
 use crate::apply::HIDDEN;
 use crate::id::{ObjectId, Stamp};
 use crate::limits::{BARE_SPAN, UNDERNEATH_PATHS};
@@ -22,7 +24,7 @@ use std::time::{Duration, Instant};
 const STOPPED: &CStr = c"stopped";
 const STARTED: &CStr = c"started";
 
-fn ctime(stat: &Stat) -> Stamp {
+pub(super) fn ctime(stat: &Stat) -> Stamp {
     Stamp {
         sec: stat.st_ctime,
         nsec: stat.st_ctime_nsec as u32,
@@ -42,30 +44,37 @@ fn stamp(hidden: &OwnedFd, name: &CStr) -> Sys<Stamp> {
     Ok(ctime(&fstat(&file)?))
 }
 
-/// Between two times, both by the clock of the file system.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Span {
-    after: Stamp,
-    before: Stamp,
-}
-
 /// To be called when nothing of ours will change the tree any more, and everything is on the disk.
 pub fn note_stop(hidden: &OwnedFd) -> Sys<()> {
     stamp(hidden, STOPPED).map(drop)
 }
 
-/// To be called before anything of ours changes the tree. The time since the last clean stop; none after any other
-/// end. The stamp is gone then: it speaks of one stop only.
-pub fn note_start(hidden: &OwnedFd) -> Sys<Option<Span>> {
+/// Returns the periods that must be scanned: the one since the last clean stop, if there was one,
+/// and those whose scan an earlier run did not complete. Call it before the tree is changed.
+pub fn note_start(hidden: &OwnedFd) -> Sys<Vec<Span>> {
     let after = match statat(hidden, STOPPED, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => ctime(&stat),
-        Err(Errno::NOENT) => return Ok(None),
+        Err(Errno::NOENT) => return Marker::Unscanned.list(hidden),
         Err(why) => return Err(why),
     };
     let before = stamp(hidden, STARTED)?;
-    rustix::fs::unlinkat(hidden, STOPPED, AtFlags::empty())?;
+    crate::faults::step("marker-rename")?;
+    if after < before {
+        let name = Marker::Unscanned.file_name(Span { after, before });
+        rustix::fs::renameat(hidden, STOPPED, hidden, name)?;
+    } else {
+        rustix::fs::unlinkat(hidden, STOPPED, AtFlags::empty())?;
+    }
     rustix::fs::fsync(hidden)?;
-    Ok((after < before).then_some(Span { after, before }))
+    Marker::Unscanned.list(hidden)
+}
+
+/// Returns the period from the epoch until now.
+pub(super) fn until_now(hidden: &OwnedFd) -> Sys<Span> {
+    Ok(Span {
+        after: Stamp::default(),
+        before: stamp(hidden, STARTED)?,
+    })
 }
 
 /// The time from `back` ago until now.
@@ -111,20 +120,19 @@ pub struct Findings {
     pub seen: u64,
 }
 
-/// Walks the tree and tells `mark` of each object that changed in `span`, until `stop`.
+/// Walks the tree and tells `mark` of each object that changed in one of `spans`, until `stop`.
 ///
 /// # Errors
 /// What the file system says of a directory that cannot be read.
 pub fn look(
     objects: &Objects,
-    span: Span,
+    spans: &[Span],
     stop: &AtomicBool,
     mut mark: impl FnMut(ObjectId, Kind),
 ) -> Sys<Findings> {
     credentials::as_root();
     let mut findings = Findings::default();
-    let changed =
-        |stat: &Stat| (span.after..span.before).contains(&ctime(stat)) && ctime(stat) != span.after;
+    let changed = |stat: &Stat| spans.iter().any(|span| span.contains(ctime(stat)));
     let root = rustix::io::dup(objects.root())?;
     if changed(&fstat(&root)?) {
         // The stamps themselves change the hidden directory, not the root.
@@ -251,7 +259,7 @@ mod tests {
             fs::write(root.join(name), name).unwrap();
         }
         let hidden = open(&root.join(HIDDEN));
-        assert_eq!(note_start(&hidden).unwrap(), None, "no clean stop before");
+        assert_eq!(note_start(&hidden).unwrap(), [], "no clean stop before");
         tick(root);
         note_stop(&hidden).unwrap();
         tick(root);
@@ -263,12 +271,12 @@ mod tests {
         .unwrap();
         fs::write(root.join("d/e/new"), "new").unwrap();
         tick(root);
-        let span = note_start(&hidden).unwrap().unwrap();
+        let spans = note_start(&hidden).unwrap();
         tick(root);
         fs::write(root.join("same"), "by the application, later").unwrap();
         let objects = Objects::new(open(root)).unwrap();
         let mut marked = Vec::new();
-        let found = look(&objects, span, &AtomicBool::new(false), |_, kind| {
+        let found = look(&objects, &spans, &AtomicBool::new(false), |_, kind| {
             marked.push(kind)
         })
         .unwrap();
@@ -285,7 +293,13 @@ mod tests {
         );
         assert_eq!(
             note_start(&hidden).unwrap(),
-            None,
+            spans,
+            "an interrupted scan is repeated"
+        );
+        Marker::Unscanned.remove(&hidden, &spans);
+        assert_eq!(
+            note_start(&hidden).unwrap(),
+            [],
             "the stamp speaks of one stop"
         );
     }

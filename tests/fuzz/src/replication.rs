@@ -281,6 +281,7 @@ fn answer_query(objects: &Objects, question: &Question) {
             block,
             pieces,
         } => drop(digest::answer_from(objects, *direct, *block, pieces)),
+        Question::PreserveModified { .. } => {}
         Question::Stats(ids) => drop(digest::stats(objects, ids)),
         Question::Details(ids) => drop(verify::details(objects, ids)),
         Question::Entries { dir, after } => drop(verify::entries(objects, *dir, after)),

@@ -220,6 +220,7 @@ impl BulkChannel for Questions<'_> {
                 Said::Digests(digest::answer(objects, *block, pieces))
             }
             Question::Stats(ids) => Said::Stats(digest::stats(objects, ids)),
+            Question::PreserveModified { .. } => return Err("requires an engine".into()),
             Question::Made => {
                 let owed = state.target.as_ref().map(|target| target.owed.clone());
                 Said::Made(owed.map(|owed| owed.lock().tell()).unwrap_or_default())

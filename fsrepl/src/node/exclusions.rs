@@ -1,0 +1,57 @@
+//! The exclude patterns under which a replica was last synchronised (`.understudy/excluded`).
+//!
+//! An excluded file is local to each node and is never marked dirty. When its pattern is removed,
+//! only this record shows that the nodes may differ, and that the secondary's file is not a copy of
+//! the primary's.
+
+use rustix::fd::OwnedFd;
+use rustix::fs::{Mode, OFlags, fsync, openat, renameat};
+use rustix::io::Errno;
+use std::fs::File;
+use std::io::{self, Read, Write};
+
+const FILE: &str = "excluded";
+const NEXT: &str = "excluded.new";
+const OPEN: OFlags = OFlags::NOFOLLOW.union(OFlags::CLOEXEC);
+
+fn load(hidden: &OwnedFd) -> io::Result<Vec<String>> {
+    let file = match openat(hidden, FILE, OPEN, Mode::empty()) {
+        Err(Errno::NOENT) => return Ok(Vec::new()),
+        other => File::from(other?),
+    };
+    let mut bytes = Vec::new();
+    file.take(crate::limits::FRAME_BODY as u64)
+        .read_to_end(&mut bytes)?;
+    serde_json::from_slice(&bytes).map_err(|err| {
+        io::Error::other(format!(
+            ".understudy/{FILE} is damaged ({err}); remove it and run `understudy verify`"
+        ))
+    })
+}
+
+/// Returns the recorded patterns that `patterns` does not contain.
+pub(super) fn removed(hidden: &OwnedFd, patterns: &[String]) -> io::Result<Vec<String>> {
+    let mut recorded = load(hidden)?;
+    recorded.retain(|pattern| !patterns.contains(pattern));
+    Ok(recorded)
+}
+
+/// Records `patterns` durably. A failure is only logged: a full disk must not prevent the resync
+/// that frees space, and the next session tries again.
+pub(super) fn record(hidden: &OwnedFd, patterns: &[String]) {
+    if load(hidden).is_ok_and(|recorded| recorded == patterns) {
+        return;
+    }
+    let write = || -> io::Result<()> {
+        crate::faults::step("exclusions-write")?;
+        let flags = OPEN | OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC;
+        let mut file = File::from(openat(hidden, NEXT, flags, Mode::RUSR | Mode::WUSR)?);
+        file.write_all(&serde_json::to_vec(patterns)?)?;
+        file.sync_all()?;
+        renameat(hidden, NEXT, hidden, FILE)?;
+        Ok(fsync(hidden)?)
+    };
+    if let Err(err) = write() {
+        tracing::warn!(%err, "failed to record the exclude patterns; the next session retries");
+    }
+}

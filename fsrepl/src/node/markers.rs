@@ -1,0 +1,97 @@
+//! Durable records about the periods in which no engine held the directory.
+//!
+//! A marker is an empty file in `.understudy` whose name contains the period, so it needs no data
+//! block on a full disk. The names are described in `docs/formats.md`.
+
+use crate::id::Stamp;
+use crate::objects::trees::names_in;
+use crate::sys::Sys;
+use rustix::fd::OwnedFd;
+use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, unlinkat};
+use rustix::io::Errno;
+
+/// A period between two times of the file system's clock. Both ends are excluded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Span {
+    pub(super) after: Stamp,
+    pub(super) before: Stamp,
+}
+
+impl Span {
+    pub(super) fn contains(&self, time: Stamp) -> bool {
+        self.after < time && time < self.before
+    }
+}
+
+/// What a marker records about its period.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Marker {
+    /// The scan for modifications in this period has not been completed.
+    Unscanned,
+    /// The tree was modified out of band in this period. Before this node resynchronises its peer,
+    /// the peer must preserve its own versions.
+    Modified,
+}
+
+impl Marker {
+    fn prefix(self) -> &'static str {
+        match self {
+            Marker::Unscanned => "unscanned_",
+            Marker::Modified => "modified_",
+        }
+    }
+
+    pub(super) fn file_name(self, Span { after, before }: Span) -> String {
+        let stamp = |time: Stamp| format!("{}.{:09}", time.sec, time.nsec);
+        format!("{}{}_{}", self.prefix(), stamp(after), stamp(before))
+    }
+
+    fn parse(self, name: &str) -> Option<Span> {
+        let stamp = |text: &str| {
+            let (sec, nsec) = text.split_once('.')?;
+            Some(Stamp {
+                sec: sec.parse().ok()?,
+                nsec: nsec.parse().ok()?,
+            })
+        };
+        let (after, before) = name.strip_prefix(self.prefix())?.split_once('_')?;
+        Some(Span {
+            after: stamp(after)?,
+            before: stamp(before)?,
+        })
+    }
+
+    /// Returns the periods that have this marker.
+    pub(super) fn list(self, hidden: &OwnedFd) -> Sys<Vec<Span>> {
+        let names = names_in(hidden)?;
+        let spans = names
+            .iter()
+            .filter_map(|name| self.parse(name.to_str().ok()?));
+        Ok(spans.collect())
+    }
+
+    /// Sets this marker for `spans`, durably.
+    pub(super) fn add(self, hidden: &OwnedFd, spans: &[Span]) -> Sys<()> {
+        let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        for span in spans {
+            crate::faults::step("marker-create")?;
+            let name = self.file_name(*span);
+            fsync(openat(hidden, name, flags, Mode::RUSR | Mode::WUSR)?)?;
+        }
+        fsync(hidden)
+    }
+
+    /// Removes this marker from `spans`. A failure is only logged, because a leftover marker costs
+    /// at most another scan or another conflict copy.
+    pub(super) fn remove(self, hidden: &OwnedFd, spans: &[Span]) {
+        for span in spans {
+            let name = self.file_name(*span);
+            let removed = crate::faults::step("marker-remove")
+                .and_then(|()| unlinkat(hidden, &name, AtFlags::empty()));
+            match removed {
+                Ok(()) | Err(Errno::NOENT) => {}
+                Err(err) => tracing::warn!(%err, name, "failed to remove a marker"),
+            }
+        }
+    }
+}

@@ -1,0 +1,253 @@
+//! Protects the peer's data from a replica that was modified out of band.
+//!
+//! Generations prove that the primary has the better copy only for changes that went through the
+//! mount. If its directory was edited, emptied or restored while no engine ran, the secondary may
+//! hold the only good version. The primary therefore records [`Marker::Modified`] before it marks
+//! anything dirty, and starts no resync until the secondary has flushed a conflict copy of every
+//! object that the primary cannot show to be unmodified (ADR 67).
+
+use super::admission::has_data;
+use super::markers::{Marker, Span};
+use super::underneath;
+use crate::activity_log::{ActivityLog, Aspect, MarkKey};
+use crate::apply::HIDDEN;
+use crate::id::{ObjectId, Stamp};
+use crate::limits::{OUT_OF_BAND_GRACE, OUT_OF_BAND_RANGES};
+use crate::objects::trees::names_in;
+use crate::objects::{Kind, Objects, credentials};
+use crate::op::{Query, Question, Said};
+use crate::resync::{BulkChannel, Progress};
+use parking_lot::Mutex;
+use rustix::fd::OwnedFd;
+use rustix::fs::{AtFlags, statat};
+use rustix::io::Errno;
+use std::io;
+use std::path::Path;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::time::{Duration, Instant};
+
+/// Treats an empty replica as modified out of band. Call it at a start without a period to scan,
+/// which is the case after a crash, and only for a replica that has had a session.
+///
+/// If the peer is empty too, this has no effect.
+pub(super) fn check_emptied(
+    root: &OwnedFd,
+    hidden: &OwnedFd,
+    activity_log: &ActivityLog,
+) -> io::Result<()> {
+    if has_data(names_in(root)?.iter().map(|name| name.as_bytes())) {
+        return Ok(());
+    }
+    let earlier = Marker::Modified.list(hidden)?;
+    let span = underneath::until_now(hidden)?;
+    Marker::Modified.add(hidden, &[span])?;
+    // The new period contains the others, which would pile up in a crash loop.
+    let earlier: Vec<Span> = earlier.into_iter().filter(|old| *old != span).collect();
+    Marker::Modified.remove(hidden, &earlier);
+    activity_log.adopt(keys_of(ObjectId::ROOT, Kind::Directory).into_iter())
+}
+
+/// The primary's knowledge of out-of-band modifications to its own tree.
+pub(super) struct OutOfBand {
+    hidden: OwnedFd,
+    is_scanning: AtomicBool,
+    /// Periods with modifications for which the secondary has not made a conflict copy yet.
+    modified: Mutex<Vec<Span>>,
+}
+
+impl OutOfBand {
+    /// Loads the markers of earlier runs. If `unscanned` is not empty, the caller must call
+    /// [`OutOfBand::scan`].
+    pub(super) fn open(hidden: &OwnedFd, unscanned: &[Span]) -> io::Result<OutOfBand> {
+        Ok(OutOfBand {
+            hidden: hidden.try_clone()?,
+            is_scanning: AtomicBool::new(!unscanned.is_empty()),
+            modified: Mutex::new(Marker::Modified.list(hidden)?),
+        })
+    }
+
+    /// Marks the objects that were modified in `spans` as dirty. Calls `disconnect` at the first
+    /// finding, to stop a resync that is not protected yet, and again to replicate the marks.
+    ///
+    /// The scan is repeated at the next start unless all of its results are durable.
+    pub(super) fn scan(
+        &self,
+        objects: &Objects,
+        activity_log: &ActivityLog,
+        spans: &[Span],
+        stop: &AtomicBool,
+        disconnect: impl Fn(),
+    ) {
+        let (mut keys, mut recorded) = (Vec::new(), Ok(()));
+        let found = underneath::look(objects, spans, stop, |id, kind| {
+            if keys.is_empty() {
+                recorded = self.require_copy(spans);
+                disconnect();
+            }
+            keys.extend(keys_of(id, kind));
+        });
+        // Marked at the end, because a checkpoint during a long scan would clear earlier marks.
+        let outcome = recorded
+            .and_then(|()| activity_log.begin().mark_keys(keys.iter().copied()))
+            .and(found.map_err(io::Error::from));
+        match outcome {
+            Ok(found) => {
+                if found.changed > 0 {
+                    tracing::warn!(
+                        changed = found.changed,
+                        paths = ?found.paths,
+                        "modified while nothing was mounted; the secondary keeps its versions as a \
+                         conflict copy and is then resynchronised"
+                    );
+                }
+                if !stop.load(SeqCst) {
+                    Marker::Unscanned.remove(&self.hidden, spans);
+                }
+            }
+            Err(err) => {
+                tracing::error!(
+                    %err,
+                    "failed to scan for modifications made while nothing was mounted; the next \
+                     start retries, and `understudy verify` compares the nodes now"
+                );
+                // The tree may be modified. The `Unscanned` markers are the durable record.
+                self.modified.lock().extend(spans);
+            }
+        }
+        if !keys.is_empty() {
+            disconnect();
+        }
+        self.is_scanning.store(false, SeqCst);
+    }
+
+    fn require_copy(&self, spans: &[Span]) -> io::Result<()> {
+        self.modified.lock().extend(spans);
+        Ok(Marker::Modified.add(&self.hidden, spans)?)
+    }
+
+    /// Waits for the scan before a resync. A resync that compares everything would replicate every
+    /// modification, so it waits for the end. Any other waits at most [`OUT_OF_BAND_GRACE`], which
+    /// keeps its cost independent of the size of the tree.
+    pub(super) fn wait_for_scan(
+        &self,
+        compares_everything: bool,
+        progress: &Progress,
+        is_connected: impl Fn() -> bool,
+    ) {
+        let start = Instant::now();
+        while self.is_scanning.load(SeqCst)
+            && is_connected()
+            && (compares_everything || start.elapsed() < OUT_OF_BAND_GRACE)
+        {
+            progress.steps.fetch_add(1, Relaxed);
+            std::thread::sleep(Duration::from_millis(2));
+        }
+    }
+
+    /// Has the secondary make a conflict copy, if one is required. The resync may start only after
+    /// this has succeeded.
+    ///
+    /// # Errors
+    /// The cause, if this tree cannot be read or the secondary has not confirmed the copy.
+    pub(super) fn preserve_on_secondary(
+        &self,
+        objects: &Objects,
+        bulk: &mut dyn BulkChannel,
+        progress: &Progress,
+    ) -> Result<(), String> {
+        let spans = self.modified.lock().clone();
+        let (Some(since), Some(request)) = (
+            spans.iter().map(|span| span.after).min(),
+            spans.iter().map(|span| span.before).max(),
+        ) else {
+            return Ok(());
+        };
+        let unmodified = unmodified_since(objects, since, progress)
+            .map_err(|err| format!("failed to read the primary's directory: {err}"))?;
+        let question = Question::PreserveModified {
+            request,
+            unmodified,
+        };
+        bulk.send(
+            &Query {
+                number: 0,
+                question,
+            },
+            0,
+        )?;
+        match bulk.receive()?.said {
+            Said::PreservedModified(outcome) => outcome?,
+            _ => return Err("the secondary sent an unexpected response".into()),
+        }
+        self.modified.lock().retain(|span| !spans.contains(span));
+        Marker::Modified.remove(&self.hidden, &spans);
+        Ok(())
+    }
+}
+
+/// Returns the marks that make a resync compare all of an object.
+fn keys_of(id: ObjectId, kind: Kind) -> [MarkKey; 2] {
+    let body = match kind {
+        Kind::Directory => Aspect::Entries,
+        _ => Aspect::Content,
+    };
+    [body, Aspect::Attrs].map(|aspect| MarkKey::object(aspect, id))
+}
+
+/// Returns the objects in the tree whose ctime is not later than `since`, as ranges of IDs.
+fn unmodified_since(
+    objects: &Objects,
+    since: Stamp,
+    progress: &Progress,
+) -> io::Result<Vec<(ObjectId, ObjectId)>> {
+    credentials::as_root();
+    let mut ids = Vec::new();
+    let walked = crate::kept::walk(objects.root(), |dir, name, path| {
+        progress.steps.fetch_add(1, Relaxed);
+        let stat = match statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
+            Err(Errno::NOENT) => return Ok(false),
+            other => other?,
+        };
+        if underneath::ctime(&stat) <= since {
+            ids.extend(objects.table.by_inode(stat.st_ino));
+        }
+        Ok(Kind::of(stat.st_mode) == Kind::Directory && path != Path::new(HIDDEN))
+    });
+    match walked {
+        // The application removed a directory during the walk. The secondary then copies more
+        // than necessary, which is better than retrying on a tree that never stops changing.
+        Err(err) if err.kind() == io::ErrorKind::NotFound => {}
+        other => other?,
+    }
+    Ok(longest_ranges(ids, OUT_OF_BAND_RANGES))
+}
+
+/// Returns at most `limit` sorted, inclusive ranges that contain only members of `ids`.
+fn longest_ranges(mut ids: Vec<ObjectId>, limit: usize) -> Vec<(ObjectId, ObjectId)> {
+    ids.sort_unstable();
+    let mut ranges: Vec<_> = ids
+        .chunk_by(|id, next| next.0 - id.0 <= 1)
+        .map(|run| (run[0], run[run.len() - 1]))
+        .collect();
+    ranges.sort_unstable_by_key(|(first, last)| std::cmp::Reverse(last.0 - first.0));
+    ranges.truncate(limit);
+    ranges.sort_unstable();
+    ranges
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranges_never_cover_a_missing_id() {
+        let ids = [9, 3, 4, 4, 5, 20, 21, 7].map(ObjectId).to_vec();
+        let ranges = |limit| -> Vec<_> {
+            let ranges = longest_ranges(ids.clone(), limit);
+            ranges.iter().map(|(a, b)| (a.0, b.0)).collect()
+        };
+        assert_eq!(ranges(10), [(3, 5), (7, 7), (9, 9), (20, 21)]);
+        assert_eq!(ranges(2), [(3, 5), (20, 21)]);
+    }
+}
