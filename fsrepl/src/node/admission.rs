@@ -233,6 +233,14 @@ fn words(reason: &str, compare: Compare) -> String {
     }
 }
 
+/// Returns true if the receiver has completed a session or checkpoints that the sender has no
+/// record of. The sender's disk is then an older image, whatever its generation claims.
+fn is_restored(sender: &Identity, receiver: &Identity) -> bool {
+    // The receiver records both numbers first, so a crash can leave it one checkpoint ahead. It can
+    // also be ahead by sessions that never got in sync, but is then inconsistent.
+    receiver.session > sender.session || receiver.checkpoint.saturating_sub(sender.checkpoint) > 1
+}
+
 /// Returns true if the receiver is known to have every write acknowledged in its generation.
 fn holds_more(local: &Local) -> bool {
     local
@@ -264,7 +272,11 @@ fn conflict(
         // The operator may also have chosen a disk that was restored from an old image.
         Origin::Forced => has_all_writes || compare != Compare::Changed,
     };
-    if !(has_diverged || sender_may_lack_writes || own.state.has_unreplicated_writes()) {
+    let may_be_unique = has_diverged
+        || sender_may_lack_writes
+        || is_restored(sender, own)
+        || own.state.has_unreplicated_writes();
+    if !may_be_unique {
         return None;
     }
     // A secondary's activity log does not name the writes that it received.
@@ -775,6 +787,39 @@ mod tests {
             ),
             GivesUp::Conflict(ConflictScope::Changes)
         );
+    }
+
+    #[test]
+    fn a_restored_sender_requires_a_conflict_copy() {
+        for (sessions, checkpoints, data, expected) in [
+            (
+                1,
+                0,
+                Data::Uptodate,
+                GivesUp::Conflict(ConflictScope::Everything),
+            ),
+            (
+                0,
+                2,
+                Data::Outdated,
+                GivesUp::Conflict(ConflictScope::Everything),
+            ),
+            (1, 0, Data::Inconsistent, GivesUp::Nothing),
+        ] {
+            let (mut sender, mut receiver) = pair();
+            receiver.session = sender.session + sessions;
+            receiver.checkpoint = sender.checkpoint + checkpoints;
+            receiver.state = match data {
+                Data::Uptodate => receiver.state,
+                Data::Outdated => receiver.state.outdate(),
+                Data::Inconsistent => receiver.state.begin_receiving(),
+            };
+            for code in ["same_generation", "local_outdated"] {
+                let gives_up = accepts(&sender, local(&receiver), false, code, Compare::Content);
+                assert_eq!(gives_up, expected);
+                alone(&mut sender);
+            }
+        }
     }
 
     #[test]
