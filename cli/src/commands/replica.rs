@@ -409,17 +409,18 @@ fn refuse_running(
 
 fn open(record: &Record, args: &ReleaseArgs, global: &Global) -> Result<Offline, Failure> {
     let dir = Path::new(&record.dir);
-    let offline = Offline::open(dir, &global.state).map_err(|failure| match dir.exists() {
-        true => failure,
-        false => {
-            let file = Registry::new(&global.state).path(dir);
-            let cure = format!(
-                "mount the disk it is on, or remove {} if it was deleted on purpose",
-                file.display()
-            );
-            Failure { cure, ..failure }
-        }
-    })?;
+    let offline =
+        Offline::open_for_release(dir, &global.state).map_err(|failure| match dir.exists() {
+            true => failure,
+            false => {
+                let file = Registry::new(&global.state).path(dir);
+                let cure = format!(
+                    "mount the disk it is on, or remove {} if it was deleted on purpose",
+                    file.display()
+                );
+                Failure { cure, ..failure }
+            }
+        })?;
     let refused = |why: &str, word: &str| {
         // Without its names the command would take that from all modules.
         let again = match args.names.as_slice() {
@@ -434,14 +435,13 @@ fn open(record: &Record, args: &ReleaseArgs, global: &Global) -> Result<Offline,
             &cure,
         ))
     };
-    let kept = !keeping::offline(dir)?.kept.is_empty();
     if data(&offline) == Some(Data::Inconsistent) && !args.accept.contains(&Gone::Inconsistent) {
         return refused(
             "it is a copy that was never finished: files of different moments",
             "inconsistent",
         );
     }
-    if kept && !args.accept.contains(&Gone::Kept) {
+    if !args.accept.contains(&Gone::Kept) && keeping::has_any(dir)? {
         return refused(
             "data that gave way is kept in it, and would be lost: `understudy kept` shows it, and copies it out",
             "kept",

@@ -26,13 +26,14 @@ use uuid::Uuid;
 /// Notes durably that everything in the directory is to be kept. Nothing is moved yet.
 pub fn announce(hidden: impl AsFd, generation: Uuid, reason: &str) -> io::Result<()> {
     let hidden = hidden.as_fd();
-    if list(hidden)?
-        .iter()
-        .any(|tree| tree.moving == Some(Moving::Names))
-    {
-        return Ok(());
+    let announced = list(hidden)?
+        .into_iter()
+        .find(|tree| tree.moving == Some(Moving::Names));
+    match announced {
+        // A visible manifest need not be durable: the attempt that wrote it may have failed to flush.
+        Some(tree) => tree.store(&home(hidden)?),
+        None => begin(hidden, generation, reason),
     }
-    begin(hidden, generation, reason)
 }
 
 fn begin(hidden: BorrowedFd<'_>, generation: Uuid, reason: &str) -> io::Result<()> {
@@ -184,15 +185,37 @@ fn rename(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>) -> Sys<()> {
     })
 }
 
-/// What is excluded is this node's own, whomever it follows.
+fn link(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>) -> Sys<()> {
+    crate::faults::step("link-name")?;
+    let file = open_plain(from, name)?;
+    let fds: Vec<_> = file.iter().map(AsFd::as_fd).collect();
+    freely(&fds, || {
+        rustix::fs::linkat(from, name, to, name, AtFlags::empty())
+    })
+}
+
+/// Returns excluded files to the directory, because they are local to this node.
+///
+/// Below the top level they are linked instead of moved. The resync deletes a directory that the
+/// primary lacks together with the excluded files in it, so the conflict copy must keep them too.
 fn give_back(tree: &OwnedFd, root: BorrowedFd<'_>, exclude: &Exclude) -> io::Result<()> {
     walk(tree.as_fd(), |dir, name, path| {
-        if !exclude.matches_path(path) {
-            return Ok(statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)
-                .is_ok_and(|stat| Kind::of(stat.st_mode) == Kind::Directory));
+        let is_directory = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)
+            .is_ok_and(|stat| Kind::of(stat.st_mode) == Kind::Directory);
+        if !exclude.covers_path(path) {
+            return Ok(is_directory);
         }
-        let to = above(tree, root, path)?;
-        match rename(dir, name, to.as_fd()) {
+        let is_top_level = path.components().count() == 1;
+        let returned = if is_top_level {
+            rename(dir, name, root)
+        } else if is_directory {
+            // Creates the directory itself, which may be empty.
+            above(tree, root, &path.join("entry"))?;
+            return Ok(true);
+        } else {
+            link(dir, name, above(tree, root, path)?.as_fd())
+        };
+        match returned {
             // What is there by now is newer; this one stays where it is.
             Ok(()) | Err(Errno::EXIST | Errno::NOENT) => Ok(false),
             Err(why) => Err(why),
@@ -328,13 +351,14 @@ mod tests {
             ("lost+found/x", true),
         ] {
             assert_eq!(replica.has(path), stays, "{path}");
-            assert_eq!(replica.kept(0, path).as_deref(), (!stays).then_some(path));
+            let is_kept = !matches!(path, "local" | "lost+found/x");
+            assert_eq!(replica.kept(0, path).as_deref(), is_kept.then_some(path));
         }
         count(&replica.hidden).unwrap();
         let kept = list(&replica.hidden).unwrap();
         assert_eq!(
             (kept.len(), kept[0].files, kept[0].whole, kept[0].moving),
-            (1, 2, true, None)
+            (1, 4, true, None)
         );
     }
 

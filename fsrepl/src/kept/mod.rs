@@ -343,6 +343,10 @@ pub fn export(
 }
 
 /// Removes a kept tree; false if there is none of this name.
+///
+/// # Errors
+/// `EBUSY` while files are still to be moved into it: its manifest is then the only record that
+/// the directory's content must not be overwritten.
 pub fn remove(hidden: impl AsFd, id: &str) -> io::Result<bool> {
     let home = home(hidden)?;
     let plain = !id.is_empty()
@@ -356,9 +360,37 @@ pub fn remove(hidden: impl AsFd, id: &str) -> io::Result<bool> {
         Err(Errno::NOENT) => return Ok(false),
         other => drop(other?),
     }
-    remove_tree(&home, &name, &AtomicBool::new(false))?;
-    rustix::fs::fsync(&home)?;
+    let moving = read(&home, &name)?.and_then(|manifest| manifest.moving);
+    if matches!(moving, Some(Moving::Names | Moving::Excluded)) {
+        return Err(Errno::BUSY.into());
+    }
+    discard(&home, &name)?;
     Ok(true)
+}
+
+/// Removes all kept trees, in whatever state they are.
+pub fn remove_all(hidden: impl AsFd) -> io::Result<()> {
+    let home = match copy::directory(hidden.as_fd(), KEPT) {
+        Err(Errno::NOENT) => return Ok(()),
+        other => other?,
+    };
+    let ids = copy::names(home.as_fd())?;
+    Ok(ids.iter().try_for_each(|id| discard(&home, id))?)
+}
+
+/// Removes the manifest first, so that a partly removed tree is never listed as complete.
+fn discard(home: &OwnedFd, id: &CStr) -> Sys<()> {
+    let never = AtomicBool::new(false);
+    match copy::directory(home.as_fd(), id) {
+        Ok(dir) => {
+            remove_tree(&dir, MANIFEST, &never)?;
+            rustix::fs::fsync(&dir)?;
+        }
+        Err(Errno::NOTDIR | Errno::LOOP) => {}
+        Err(err) => return Err(err),
+    }
+    remove_tree(home, id, &never)?;
+    rustix::fs::fsync(home)
 }
 
 /// Removes what a killed engine left unfinished.

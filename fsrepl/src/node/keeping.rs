@@ -81,6 +81,12 @@ pub(super) fn remove(hidden: &OwnedFd, id: &str) -> Result<(), Failure> {
             Ok(())
         }
         Ok(false) => Err(none("remove", id)),
+        Err(err) if err.kind() == io::ErrorKind::ResourceBusy => Err(Failure::new(
+            FailureKind::Refused,
+            format!("cannot remove {id}"),
+            "this node's files have not all been moved into it yet",
+            "connect the primary so that the move completes, then try again",
+        )),
         Err(why) if why.kind() == io::ErrorKind::ReadOnlyFilesystem => {
             let cure = "start the module, or open its directories with `understudy unguard`, and say it again";
             Err(Failure::new(
@@ -118,6 +124,18 @@ pub fn offline(dir: &Path) -> Result<Kept, Failure> {
         crash_consistent: identity
             .is_some_and(|identity| consistency::is_crash_consistent(&hidden, identity)),
     })
+}
+
+/// Returns true if a directory on which no engine runs holds a conflict copy.
+///
+/// # Errors
+/// The conflict copies cannot be listed. Unlike [`offline`], this does not report that as "none".
+pub fn has_any(dir: &Path) -> Result<bool, Failure> {
+    let Some(hidden) = hidden(dir)? else {
+        return Ok(false);
+    };
+    let all = kept::list(&hidden).map_err(|err| cannot(&err))?;
+    Ok(!all.is_empty())
 }
 
 /// The same three questions as an engine answers, of a directory on which none runs.

@@ -5,16 +5,20 @@ use super::change::Change;
 use super::mount;
 use super::private::PrivateTree;
 use super::registry::Registry;
+use crate::faults::step;
 use crate::identity::{self, HIDDEN, Identity, boot_id};
-use crate::kept::copy;
+use crate::kept::{self, copy};
 use crate::objects::trees::remove_tree;
 use crate::report::{Failure, FailureKind};
-use rustix::fs::fsync;
+use rustix::fs::{AtFlags, fsync, renameat, statat};
 use rustix::io::Errno;
 use std::ffi::CString;
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
+
+/// The name of the identity file while the directory is being released.
+const RELEASED: &str = "released";
 
 /// The replica as it lies there.
 #[derive(Debug)]
@@ -30,13 +34,36 @@ impl Offline {
     /// # Errors
     /// Beside these refusals: the directory or its identity cannot be read.
     pub fn open(dir: &Path, state: &Path) -> Result<Offline, Failure> {
+        let offline = Offline::load(dir)?;
+        offline.check_registry(state)?;
+        Ok(offline)
+    }
+
+    /// Like [`Offline::open`], but also opens a directory whose release was interrupted.
+    ///
+    /// # Errors
+    /// As for [`Offline::open`].
+    pub fn open_for_release(dir: &Path, state: &Path) -> Result<Offline, Failure> {
+        let offline = Offline::load(dir)?;
+        let released = format!("{HIDDEN}/{RELEASED}");
+        if statat(&offline.tree, released, AtFlags::SYMLINK_NOFOLLOW).is_err() {
+            offline.check_registry(state)?;
+        }
+        Ok(offline)
+    }
+
+    fn load(dir: &Path) -> Result<Offline, Failure> {
         for removed in mount::clean(dir)? {
             tracing::debug!("{removed}");
         }
         let tree = PrivateTree::open(dir)?;
         let identity = Identity::load(&tree)?;
-        Registry::new(state).check(tree.path(), identity.as_ref().map(|identity| identity.set))?;
         Ok(Offline { tree, identity })
+    }
+
+    fn check_registry(&self, state: &Path) -> Result<(), Failure> {
+        let set = self.identity.as_ref().map(|identity| identity.set);
+        Registry::new(state).check(self.tree.path(), set)
     }
 
     /// What it is; none: no replica.
@@ -99,7 +126,10 @@ impl Offline {
     }
 
     /// Makes the directory a plain one again, for good: nothing of ours is over it or in it any more, and it is forgotten.
-    /// The record goes before the identity: without the one, the other would be taken for an unmounted disk's.
+    ///
+    /// The identity is revoked first. If it outlived an interrupted release, whatever is written to
+    /// the plain directory afterwards would pass for an outdated copy and be overwritten. The record
+    /// in the state directory is removed late, so that the command can be repeated.
     ///
     /// # Errors
     /// Something of ours cannot be removed. The application's files are untouched.
@@ -123,11 +153,23 @@ impl Offline {
         let name = CString::new(HIDDEN).expect("a constant without a zero byte");
         let never = AtomicBool::new(false);
         let hidden = copy::directory(root.as_fd(), &name).map_err(failed)?;
+        step("release-revoke").map_err(failed)?;
+        if self.identity.is_some() {
+            renameat(&hidden, identity::FILE, &hidden, RELEASED).map_err(failed)?;
+        }
+        step("release-flush")
+            .and_then(|()| fsync(&hidden))
+            .map_err(failed)?;
+        kept::remove_all(&hidden)
+            .map_err(|err| failed(Errno::from_io_error(&err).unwrap_or(Errno::IO)))?;
         for inner in copy::names(hidden.as_fd()).map_err(failed)? {
-            if inner.as_bytes() != identity::FILE.as_bytes() {
+            if inner.as_bytes() != RELEASED.as_bytes() {
                 remove_tree(&hidden, &inner, &never).map_err(failed)?;
             }
         }
+        step("release-forget")
+            .and_then(|()| fsync(&hidden))
+            .map_err(failed)?;
         Registry::new(state).forget(self.tree.path())?;
         remove_tree(&root, &name, &never)
             .and_then(|()| fsync(&root))
