@@ -26,4 +26,5 @@ pub mod rng;
 pub mod sim;
 pub mod sql;
 pub mod storm;
+pub mod survivors;
 pub mod tree;

@@ -1,0 +1,204 @@
+//! A replica is modified while no engine holds it. Its generation is then no evidence that it is
+//! the better copy, so the peer's files must survive the resync.
+
+use crate::LIMIT;
+use std::fs;
+use std::path::Path;
+use tests::disk::{Disk, chosen_kind};
+use tests::engine::{PATIENCE, Said, wait_for};
+use tests::hosts::Link;
+use tests::lab::scenario;
+use tests::pair::Pair;
+use tests::survivors::{Versions, conflict_copies, write_files};
+use tests::tree::{Ignore, differences};
+
+const FILES: &[&str] = &["top", "base/one", "base/two", "base/deep/three"];
+
+/// Starts the pair with `FILES`, and returns them.
+fn populate(pair: &mut Pair) -> Versions {
+    pair.start();
+    write_files(&pair.mounted(), "good", FILES);
+    pair.sync();
+    Versions::of(&pair.replica())
+}
+
+fn stop(pair: &mut Pair) {
+    pair.primary.take().expect("the primary runs").stop();
+    pair.secondary.take().expect("the secondary runs").stop();
+    wait_for_clock(&pair.a.dir);
+}
+
+/// Waits until the file system's clock has advanced, so that ctimes order what follows.
+pub fn wait_for_clock(scratch: &Path) {
+    let now = || {
+        let probe = scratch.join("clock");
+        fs::write(&probe, "x").expect("write");
+        fs::metadata(&probe)
+            .and_then(|meta| meta.modified())
+            .expect("stat")
+    };
+    let start = now();
+    wait_for(PATIENCE, || (now() > start).then_some(())).expect("the clock advances");
+}
+
+/// Like `rm -rf DIR/*`, which leaves `.understudy`.
+fn empty(root: &Path) {
+    fs::remove_file(root.join("top")).expect("remove");
+    fs::remove_dir_all(root.join("base")).expect("remove");
+}
+
+/// Starts the pair and waits until the scan's findings have been replicated.
+fn converge(pair: &mut Pair) {
+    pair.start();
+    wait_for(PATIENCE, || {
+        let found = differences(&pair.mounted(), &pair.replica(), &Ignore::default());
+        found.is_empty().then_some(())
+    });
+    pair.wait_in_sync();
+}
+
+#[test]
+fn an_emptied_primary_does_not_destroy_the_secondary() {
+    scenario("oob-emptied", LIMIT, |lab| {
+        let mut pair = Pair::prepare(lab);
+        let good = populate(&mut pair);
+        stop(&mut pair);
+        empty(&pair.dir_a);
+        converge(&mut pair);
+        good.assert_preserved(&pair.replica());
+        pair.finish();
+    });
+}
+
+#[test]
+fn a_primary_emptied_after_a_crash_does_not_destroy_the_secondary() {
+    scenario("oob-crashed", LIMIT, |lab| {
+        let mut pair = Pair::prepare(lab);
+        let good = populate(&mut pair);
+        pair.primary.take().expect("the primary runs").kill();
+        pair.secondary.take().expect("the secondary runs").stop();
+        // The dead mount exists only in the host's mount namespace.
+        empty(&pair.dir_a);
+        converge(&mut pair);
+        good.assert_preserved(&pair.replica());
+        pair.finish();
+    });
+}
+
+#[test]
+fn only_the_modified_files_are_copied() {
+    scenario("oob-edited", LIMIT, |lab| {
+        let mut pair = Pair::prepare(lab);
+        let good = populate(&mut pair);
+        stop(&mut pair);
+        write_files(&pair.dir_a, "edited", &["base/one", "base/new"]);
+        fs::remove_file(pair.dir_a.join("base/deep/three")).expect("remove");
+        converge(&mut pair);
+        good.assert_preserved(&pair.replica());
+        let copies = conflict_copies(&pair.replica());
+        assert_eq!(copies.len(), 1);
+        let mut not_copied = good.missing_from(&copies);
+        not_copied.sort();
+        assert_eq!(not_copied, [Path::new("base/two"), Path::new("top")]);
+
+        // A restart without modifications makes no further copy.
+        stop(&mut pair);
+        pair.start();
+        assert_eq!(conflict_copies(&pair.replica()), copies);
+        pair.finish();
+    });
+}
+
+/// A cluster starts every node as a secondary and elects the primary afterwards.
+#[test]
+fn the_modification_is_remembered_across_a_change_of_role() {
+    scenario("oob-promoted", LIMIT, |lab| {
+        let mut pair = Pair::prepare(lab);
+        let good = populate(&mut pair);
+        stop(&mut pair);
+        empty(&pair.dir_b);
+        let mut emptied = pair.receive().spawn();
+        emptied.wait_ready();
+        emptied.stop();
+        std::mem::swap(&mut pair.a, &mut pair.b);
+        std::mem::swap(&mut pair.dir_a, &mut pair.dir_b);
+        pair.link = Link {
+            first: pair.link.second,
+            second: pair.link.first,
+        };
+        converge(&mut pair);
+        good.assert_preserved(&pair.replica());
+        pair.finish();
+    });
+}
+
+#[test]
+fn without_space_for_the_copy_nothing_is_replaced() {
+    scenario("oob-no-space", LIMIT, |lab| {
+        let (a, b) = (lab.host("a"), lab.host("b"));
+        let (dir_a, dir_b) = (a.dir.join("data"), b.small_disk("disk", "ext4", 64));
+        let mut pair = Pair::on(lab, a, b, dir_a, dir_b.join("data"));
+        populate(&mut pair);
+        fs::write(pair.mounted().join("base/big"), vec![7; 24 << 20]).expect("write");
+        pair.sync();
+        let good = Versions::of(&pair.replica());
+        stop(&mut pair);
+        empty(&pair.dir_a);
+        pair.secondary = Some(pair.receive().spawn());
+        pair.secondary().wait_ready();
+        for _ in 0..2 {
+            let mut primary = pair.mount().spawn();
+            primary.wait_since(0, "the failed conflict copy", PATIENCE, |said| {
+                matches!(said, Said::State { reason, .. } if reason.contains("No space left"))
+            });
+            primary.kill();
+            good.assert_in(&pair.replica());
+        }
+
+        // The documented way out: delete what is not needed on the secondary.
+        pair.secondary.take().expect("the secondary runs").stop();
+        fs::remove_file(pair.replica().join("base/big")).expect("remove");
+        let rest = Versions::of(&pair.replica());
+        converge(&mut pair);
+        rest.assert_preserved(&pair.replica());
+        pair.finish();
+    });
+}
+
+#[test]
+fn a_primary_restored_from_an_image_does_not_destroy_the_secondary() {
+    scenario("oob-image", LIMIT, |lab| {
+        let (a, b) = (lab.host("a"), lab.host("b"));
+        let mut disk = Disk::new(&a, &chosen_kind(), 256);
+        let (dir_a, dir_b) = (disk.at().join("data"), b.dir.join("data"));
+        let mut pair = Pair::on(lab, a, b, dir_a, dir_b);
+        populate(&mut pair);
+        stop(&mut pair);
+        let image = disk.image(&pair.a);
+        pair.start();
+        write_files(&pair.mounted(), "newer", &["top", "later"]);
+        stop(&mut pair);
+        let newer = Versions::of(&pair.replica());
+        disk.put_back(&pair.a, &image);
+        pair.start();
+        newer.assert_preserved(&pair.replica());
+        pair.finish();
+    });
+}
+
+#[test]
+fn removing_an_exclude_pattern_keeps_the_local_files_and_converges() {
+    scenario("oob-exclude", LIMIT, |lab| {
+        let mut pair = Pair::prepare(lab);
+        let exclude = ["--exclude", "/logs/**"];
+        write_files(&pair.dir_a, "primary", &["top", "logs/both", "logs/a"]);
+        pair.start_with(&exclude);
+        // Written through the backing directory, as in an earlier period as the primary.
+        write_files(&pair.dir_b, "secondary", &["logs/both", "logs/b"]);
+        let local = Versions::of(&pair.replica());
+        stop(&mut pair);
+        pair.start();
+        local.assert_preserved(&pair.replica());
+        pair.finish();
+    });
+}

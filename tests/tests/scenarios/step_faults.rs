@@ -1,0 +1,359 @@
+//! Fails each step of a destructive procedure with a crash, ENOSPC and EIO (ADR 67).
+//!
+//! A run without faults lists the steps that each process takes (`faults::step`). Each case then
+//! repeats the procedure in new directories with one fault, restarts whatever exits, and checks
+//! that no file version was lost and that the pair converges. The default tier runs a sample, which
+//! `UNDERSTUDY_SEED` selects. `UNDERSTUDY_STEP=TEXT` restricts a sweep to the cases that contain
+//! TEXT.
+
+use crate::out_of_band::wait_for_clock;
+use rustix::process::Signal;
+use serde_json::json;
+use std::collections::HashMap;
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+use testbed::SlowSuite;
+use tests::engine::{Engine, PATIENCE, Said, Start, command, wait_for};
+use tests::hosts::kill;
+use tests::lab::scenario;
+use tests::pair::Pair;
+use tests::rng::{Rng, seed};
+use tests::survivors::{Versions, conflict_copies, write_files};
+use tests::tree::{Ignore, differences};
+
+const VARIABLE: &str = "UNDERSTUDY_TEST_STEP";
+const FULL_SWEEP: SlowSuite = SlowSuite {
+    name: "every step fault",
+    files: &[],
+};
+/// Cases of each procedure in the default tier.
+const SAMPLE: usize = 5;
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const BASE: &[&str] = &["same", "changed", "gone/file", "moved/file"];
+
+/// Values of [`VARIABLE`] for the processes on hosts `a` and `b`, or the output of those processes.
+type PerHost = [String; 2];
+
+/// Runs a procedure with these faults, checks the outcome and returns the output.
+type Procedure = fn(&mut Pair, &PerHost) -> PerHost;
+
+/// The engines of a pair, which are restarted without faults whenever they exit.
+struct Supervised<'a> {
+    pair: &'a Pair,
+    options: [&'a [&'a str]; 2],
+    engines: [Engine; 2],
+}
+
+impl<'a> Supervised<'a> {
+    /// `options` are those of `mount` and of `receive`.
+    fn start(pair: &'a Pair, options: [&'a [&'a str]; 2], faults: &PerHost) -> Supervised<'a> {
+        let spawn = |host: usize| {
+            let start = Self::command(pair, host).args(options[host]);
+            start.env(VARIABLE, &faults[host]).spawn()
+        };
+        let mut secondary = spawn(1);
+        wait_for(PATIENCE, || {
+            (secondary.said_since(0).contains(&Said::Ready) || !secondary.is_running())
+                .then_some(())
+        });
+        Supervised {
+            pair,
+            options,
+            engines: [spawn(0), secondary],
+        }
+    }
+
+    fn command(pair: &Pair, host: usize) -> Start {
+        if host == 0 {
+            pair.mount()
+        } else {
+            pair.receive()
+        }
+    }
+
+    /// Restarts engines until `is_done` returns true.
+    fn run_until(&mut self, goal: &str, is_done: impl Fn(&[Engine; 2]) -> bool) {
+        let done = wait_for(RECOVERY_TIMEOUT, || {
+            for (host, engine) in self.engines.iter_mut().enumerate() {
+                if !engine.is_running() {
+                    engine.wait_exit(PATIENCE);
+                    *engine = Self::command(self.pair, host)
+                        .args(self.options[host])
+                        .spawn();
+                }
+            }
+            is_done(&self.engines).then_some(())
+        });
+        assert!(done.is_some(), "timed out waiting for {goal}");
+    }
+
+    /// Waits until both engines have been in sync, and stops them. The fault may still strike
+    /// during the stop, so the exit status is ignored.
+    fn synchronise_and_stop(mut self) -> PerHost {
+        self.run_until("the resync", |[primary, secondary]| {
+            is_up_to_date(primary, "PRIM") && is_up_to_date(secondary, "SECOND")
+        });
+        self.engines.map(|mut engine| {
+            if engine.is_running() {
+                kill(engine.pid(), Signal::TERM);
+            }
+            engine.wait_exit(PATIENCE);
+            engine.stderr()
+        })
+    }
+}
+
+fn is_up_to_date(engine: &Engine, expected: &str) -> bool {
+    let output = engine.said_since(0);
+    let last = output
+        .iter()
+        .rfind(|line| matches!(line, Said::State { .. }));
+    output.contains(&Said::Ready)
+        && matches!(last, Some(Said::State { state, data, .. }) if state == expected && data == "uptodate")
+}
+
+fn stop(pair: &mut Pair) {
+    pair.primary.take().expect("the primary runs").stop();
+    pair.secondary.take().expect("the secondary runs").stop();
+}
+
+/// Leaves a stopped pair that has `BASE` on both nodes.
+fn prepare_replicas(pair: &mut Pair) {
+    write_files(&pair.dir_a, "base", BASE);
+    pair.start();
+    stop(pair);
+}
+
+/// Checks that a restart without faults finds a converged pair with the primary's versions.
+fn assert_converged(pair: &mut Pair, options: &[&str], primary: &Versions) {
+    pair.start_with(options);
+    stop(pair);
+    primary.assert_in(&pair.dir_a);
+    let mut found = differences(&pair.dir_a, &pair.dir_b, &Ignore::default());
+    found.retain(|line| !line.contains(".log"));
+    assert!(found.is_empty(), "the replicas differ: {found:#?}");
+}
+
+/// Makes changes that a resync replicates by overwriting, truncating, moving and deleting.
+fn modify(root: &Path) {
+    write_files(root, "v2", &["changed", "new/file"]);
+    fs::remove_dir_all(root.join("gone")).expect("remove");
+    fs::rename(root.join("moved"), root.join("new/moved")).expect("rename");
+}
+
+/// An outdated secondary catches up.
+fn resync(pair: &mut Pair, faults: &PerHost) -> PerHost {
+    prepare_replicas(pair);
+    let mut primary = pair.mount().args(["--alone"]).spawn();
+    primary.wait_ready();
+    modify(&pair.mounted());
+    primary.stop();
+    let latest = Versions::of(&pair.dir_a);
+    let output = Supervised::start(pair, [&[], &[]], faults).synchronise_and_stop();
+    assert_converged(pair, &[], &latest);
+    output
+}
+
+/// The primary was modified out of band, so the secondary's versions must survive too.
+fn resync_out_of_band(pair: &mut Pair, faults: &PerHost) -> PerHost {
+    prepare_replicas(pair);
+    wait_for_clock(&pair.a.dir);
+    modify(&pair.dir_a);
+    let (edited, earlier) = (Versions::of(&pair.dir_a), Versions::of(&pair.dir_b));
+    let output = Supervised::start(pair, [&[], &[]], faults).synchronise_and_stop();
+    assert_converged(pair, &[], &edited);
+    earlier.assert_preserved(&pair.dir_b);
+    output
+}
+
+/// The secondary has unrelated data, some of it excluded and in a directory that the primary lacks.
+fn first_start(pair: &mut Pair, faults: &PerHost) -> PerHost {
+    let exclude = ["--exclude", "/**/*.log"];
+    write_files(&pair.dir_a, "primary", &["same", "dir/file"]);
+    write_files(
+        &pair.dir_b,
+        "local",
+        &["same", "top.log", "only/file", "only/x.log"],
+    );
+    let (primary, local) = (Versions::of(&pair.dir_a), Versions::of(&pair.dir_b));
+    let options = [&exclude[..], &["--discard-local"]];
+    let output = Supervised::start(pair, options, faults).synchronise_and_stop();
+    assert_converged(pair, &exclude, &primary);
+    local.assert_preserved(&pair.dir_b);
+    assert!(pair.dir_b.join("top.log").exists());
+    output
+}
+
+/// The secondary's disk is replaced by one with unrelated data. The old disk then returns.
+fn node_replacement(pair: &mut Pair, faults: &PerHost) -> PerHost {
+    prepare_replicas(pair);
+    let primary = Versions::of(&pair.dir_a);
+    let new_disk = pair.dir_b.with_extension("new");
+    let old_disk = std::mem::replace(&mut pair.dir_b, new_disk);
+    write_files(&pair.dir_b, "local", &["same", "only/file"]);
+    let local = Versions::of(&pair.dir_b);
+
+    // The request that `node replace` makes the daemon send. It precedes the first session with the
+    // new disk, so it needs a run of its own, with a separate count of steps.
+    let change = serde_json::from_value(json!("replace_peer")).expect("a change");
+    let mut engine = pair
+        .mount()
+        .args(["--alone"])
+        .env(VARIABLE, &faults[0])
+        .spawn();
+    let recorded = wait_for(RECOVERY_TIMEOUT, || {
+        if !engine.is_running() {
+            engine.wait_exit(PATIENCE);
+            engine = pair.mount().args(["--alone"]).spawn();
+        }
+        engine.said_since(0).contains(&Said::Ready).then_some(())?;
+        cluster::engine::record(&pair.a.dir.join("run"), "pair", &change).ok()
+    });
+    assert!(recorded.is_some(), "the replacement was never recorded");
+    engine.kill();
+    let replacing = engine.stderr();
+
+    let faults = [String::new(), faults[1].clone()];
+    let options = [&[][..], &["--discard-local"]];
+    let [_, joining] = Supervised::start(pair, options, &faults).synchronise_and_stop();
+    assert_converged(pair, &[], &primary);
+    local.assert_preserved(&pair.dir_b);
+
+    pair.dir_b = old_disk;
+    let returned = pair.receive().args(["--discard-local"]).spawn();
+    returned.wait_ready();
+    pair.mount().spawn().must_refuse(&["replaced"]);
+    primary.assert_in(&pair.dir_b);
+    [replacing, joining]
+}
+
+/// A secondary with a conflict copy is released.
+fn release(pair: &mut Pair, faults: &PerHost) -> PerHost {
+    write_files(&pair.dir_a, "base", BASE);
+    write_files(&pair.dir_b, "local", &["one", "dir/two"]);
+    let (primary, local) = (Versions::of(&pair.dir_a), Versions::of(&pair.dir_b));
+    let options = [&[][..], &["--discard-local"]];
+    Supervised::start(pair, options, &PerHost::default()).synchronise_and_stop();
+    let run = |fault: &str| {
+        let mut release = command(&pair.b);
+        release
+            .args(["release", "--accept", "kept"])
+            .env(VARIABLE, fault);
+        release.output().expect("run nsenter")
+    };
+    let output = String::from_utf8_lossy(&run(&faults[1]).stderr).into_owned();
+    primary.assert_in(&pair.dir_b);
+    let hidden = pair.dir_b.join(".understudy");
+    // Until the identity is revoked nothing is removed, and a listed copy is always complete.
+    if hidden.join("identity").exists() || !conflict_copies(&pair.dir_b).is_empty() {
+        local.assert_preserved(&pair.dir_b);
+    }
+    assert!(run("").status.success(), "the repeated release fails");
+    let mut leftovers = fs::read_dir(&hidden).into_iter().flatten().flatten();
+    assert!(leftovers.all(|entry| entry.file_name() == "released"));
+
+    // Files that are written to the plain directory survive if it becomes a replica again.
+    write_files(&pair.dir_b, "plain", &["changed", "later"]);
+    let plain = Versions::of(&pair.dir_b);
+    Supervised::start(pair, options, &PerHost::default()).synchronise_and_stop();
+    plain.assert_preserved(&pair.dir_b);
+    assert_converged(pair, &[], &primary);
+    [String::new(), output]
+}
+
+/// Runs `procedure` in new directories, without the records and logs of earlier runs.
+fn run_case(pair: &mut Pair, number: usize, procedure: Procedure, faults: &PerHost) -> PerHost {
+    for (host, dir, verb) in [
+        (&pair.a, &mut pair.dir_a, "mount"),
+        (&pair.b, &mut pair.dir_b, "receive"),
+    ] {
+        *dir = host.dir.join(format!("data{number}"));
+        fs::create_dir(&dir).expect("create the directory");
+        let _ = fs::remove_dir_all(host.dir.join("state"));
+        let _ = fs::remove_file(host.dir.with_file_name(format!("{}-{verb}.log", host.name)));
+    }
+    procedure(pair, faults)
+}
+
+/// Returns one case for each fault at each step that `trace` lists.
+fn cases(trace: &PerHost) -> Vec<PerHost> {
+    let mut cases = Vec::new();
+    for (host, output) in trace.iter().enumerate() {
+        let mut counts = HashMap::new();
+        for step in output
+            .lines()
+            .filter_map(|line| line.strip_prefix("test step: "))
+        {
+            let count = counts.entry(step).or_insert(0);
+            *count += 1;
+            for fault in ["crash", "enospc", "eio"] {
+                let mut case = PerHost::default();
+                case[host] = format!("{step}:{count}:{fault}");
+                cases.push(case);
+            }
+        }
+    }
+    cases
+}
+
+/// Runs `sample` random cases of `procedure`, or all of them.
+fn sweep(name: &'static str, procedure: Procedure, sample: Option<usize>) {
+    let limit = Duration::from_secs(if sample.is_some() { 300 } else { 1400 });
+    scenario(name, limit, move |lab| {
+        let mut pair = Pair::prepare(lab);
+        let trace = run_case(
+            &mut pair,
+            0,
+            procedure,
+            &["trace", "trace"].map(String::from),
+        );
+        let mut cases = cases(&trace);
+        let filter = std::env::var("UNDERSTUDY_STEP").unwrap_or_default();
+        cases.retain(|case| case.concat().contains(&filter));
+        if let Some(sample) = sample {
+            let mut rng = Rng::new(seed(name));
+            while cases.len() > sample {
+                cases.swap_remove(rng.below(cases.len() as u64) as usize);
+            }
+        }
+        let mut injected = 0;
+        for (index, case) in cases.iter().enumerate() {
+            eprintln!("{name}: case {} of {}: {case:?}", index + 1, cases.len());
+            let output = run_case(&mut pair, index + 1, procedure, case);
+            injected += usize::from(output.concat().contains("test fault: "));
+        }
+        eprintln!(
+            "{name}: {injected} faults injected in {} cases",
+            cases.len()
+        );
+        // A few steps depend on timing, such as those of a checkpoint that a stop overtakes.
+        assert!(injected * 2 > cases.len(), "most faults were not injected");
+    });
+}
+
+macro_rules! sweeps {
+    ($($procedure:ident),*) => {$(
+        mod $procedure {
+            #[test]
+            fn sample() {
+                super::sweep(stringify!($procedure), super::$procedure, Some(super::SAMPLE));
+            }
+
+            #[test]
+            fn every_step() {
+                if super::FULL_SWEEP.should_run() {
+                    super::sweep(stringify!($procedure), super::$procedure, None);
+                }
+            }
+        }
+    )*};
+}
+
+sweeps!(
+    resync,
+    resync_out_of_band,
+    first_start,
+    node_replacement,
+    release
+);
