@@ -370,4 +370,7 @@ fn verify_takes_what_the_contract_says() {
     };
     assert!(args.repair && args.direct && args.max_rate == Some(1 << 20) && !args.no_wait);
     refused(&["verify", "data", "--stop", "--repair"]);
+    refused(&["verify", "data", "--source", "node2"]);
+    refused(&["verify", "data", "--no-preserve"]);
+    refused(&["resync", "data", "--no-preserve"]);
 }

@@ -51,6 +51,13 @@ pub fn replica(status: &Status, now: SystemTime) -> String {
             .as_ref()
             .map(|verify| row("verify", &verify_line(verify))),
     );
+    let is_unrepaired = |verify: &VerifyStatus| {
+        !verify.running && verify.left_count.unwrap_or(verify.difference_count) > 0
+    };
+    if status.verify.as_ref().is_some_and(is_unrepaired) {
+        let hint = "either copy may be the damaged one; inspect both before you repair (`understudy verify --help`)";
+        lines.push(row("", hint));
+    }
     if let Some(snapshot) = &status.consistent {
         lines.push(row("snapshot", &snapshot_summary(snapshot)));
     }
@@ -160,9 +167,9 @@ pub fn verified(ended: &VerifyStatus) -> String {
 
 fn difference(found: &Difference) -> String {
     let what = match found.kind {
-        How::Missing => "is missing on the other server".into(),
-        How::Extra => "is only on the other server".into(),
-        How::Replaced => "is another object on the other server".into(),
+        How::Missing => "is missing on the secondary".into(),
+        How::Extra => "exists only on the secondary".into(),
+        How::Replaced => "is a different object on each node".into(),
         How::Attributes => format!("differs in {}", found.what.join(", ")),
         How::Content => {
             let ranges: Vec<String> = found

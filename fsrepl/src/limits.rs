@@ -228,6 +228,12 @@ pub const VERIFY_LISTED_BYTES: usize = 256 * 1024;
 pub const VERIFY_RANGES: usize = 64;
 /// Marks that a repair makes; where more would be needed everything is compared.
 pub const VERIFY_MARKS: usize = 16 * 1024;
+/// Maximum encoded size of the objects and names that one conflict copy request lists. Beyond it,
+/// the whole replica is preserved.
+pub const VERIFY_SELECTION_BYTES: usize = 768 * 1024;
+/// Attempts to compare the repaired objects again. The repair of another directory of the module
+/// restarts the session and interrupts an attempt.
+pub const VERIFY_RECHECKS: usize = 5;
 /// How long a repair waits for the pair to be in sync again.
 pub const VERIFY_REPAIR: Duration = Duration::from_secs(24 * 3600);
 /// Alignment of direct reads, in memory and in the file.

@@ -294,6 +294,64 @@ pub enum Question {
     },
     /// Where data begins in a file, from an offset on, for `verify`.
     Data(ObjectId, u64),
+    /// Saves the secondary's version of the selected objects as a conflict copy.
+    Preserve(Selection),
+}
+
+/// The objects of one replica that go into a conflict copy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Selection {
+    /// The whole replica is selected, because the lists would not fit into one request.
+    pub everything: bool,
+    /// Objects whose content or attributes differ. A directory's entries are not included.
+    pub objects: std::collections::BTreeSet<ObjectId>,
+    /// Directory entries, as directory and name, with everything below them.
+    pub names: Vec<(ObjectId, Bytes)>,
+}
+
+impl Selection {
+    /// Returns true if nothing is selected.
+    pub fn is_empty(&self) -> bool {
+        !self.everything && self.objects.is_empty() && self.names.is_empty()
+    }
+}
+
+/// A conflict copy that has been flushed to stable storage.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Preserved {
+    /// The ID that `understudy kept` lists.
+    pub id: String,
+    /// The number of objects in it that are not directories.
+    pub files: u64,
+    /// Its size in bytes.
+    pub bytes: u64,
+}
+
+/// The reason code of a [`PreserveError`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PreserveFailure {
+    /// The file system has too little free space.
+    #[serde(rename = "preserve_no_space")]
+    NoSpace,
+    /// A selected name was moved or removed after the comparison.
+    #[serde(rename = "preserve_changed")]
+    Changed,
+    /// The connection closed before the secondary responded.
+    #[serde(rename = "preserve_interrupted")]
+    Interrupted,
+    /// Any other error, including codes of other versions.
+    #[serde(rename = "preserve_failed", other)]
+    Other,
+}
+
+/// The reason why a conflict copy could not be created.
+#[derive(Clone, Debug, Serialize, Deserialize, thiserror::Error)]
+#[error("{reason}")]
+pub struct PreserveError {
+    /// Determines the operator's next step.
+    pub code: PreserveFailure,
+    /// The affected path and the cause.
+    pub reason: String,
 }
 
 /// ANSWER.
@@ -346,6 +404,8 @@ pub enum Said {
     Blocks(Digests),
     /// None where there is only a hole, or no such file.
     Data(Option<u64>),
+    /// Sent after the conflict copy is flushed; `None` if none of the selected objects exists.
+    Preserved(Result<Option<Preserved>, PreserveError>),
 }
 
 /// Everything of one object that has to be equal, but its content.

@@ -149,9 +149,13 @@ pub struct ResyncArgs {
     /// Of a module with several directories only this one, by its name or path [default: all]
     #[arg(long, value_name = "DIR")]
     pub directory: Option<String>,
-    /// Compare everything, whatever change tracking says
+    /// Compare everything, whatever change tracking says. Unexplained differences on the secondary
+    /// are saved as a conflict copy before they are overwritten
     #[arg(long)]
     pub full: bool,
+    /// With --full: overwrite the secondary without saving a conflict copy
+    #[arg(long, requires = "full")]
+    pub no_preserve: bool,
     /// Only say what a resync would have to look at
     #[arg(long, conflicts_with_all = ["full", "no_wait"])]
     pub estimate: bool,
@@ -168,13 +172,17 @@ pub struct ResyncArgs {
 
 const VERIFY_EXAMPLES: &str = "\
 Examples:
-  Compare everything, as fast as both disks read:      understudy verify data
-  Gently, from the disks instead of the page caches:   understudy verify data --direct --max-rate 50MiB/s
-  Send what differs again from here:                   understudy verify data --repair
+  Compare everything:                          understudy verify data
+  Read from the disks, at a limited rate:      understudy verify data --direct --max-rate 50MiB/s
+  Save both versions of whatever differs:      understudy verify data --preserve
+  Repair, if node2 has the correct data:       understudy verify data --repair --source node2
 
-Asked on the server where DIR is mounted. Ends with code 5 if anything differed, also where it was repaired; each difference is a
-line on standard output. --repair makes the other server's copy like this one: it cannot know which of two bytes is the
-right one. Interrupted, it stops the comparison.";
+verify cannot determine which copy is correct. Inspect both versions before you repair: the
+directory is readable on both nodes. Without --source, --repair copies from the primary. A repair
+first saves everything that it overwrites as a conflict copy; see `understudy kept`.
+
+The exit code is 5 if anything differed, even if it was repaired. Without a cluster, run the command
+where the directory is mounted. Ctrl-C stops the comparison.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = VERIFY_EXAMPLES)]
@@ -185,9 +193,22 @@ pub struct VerifyArgs {
     /// Of a module with several directories only this one, by its name or path [default: all]
     #[arg(long, value_name = "DIR")]
     pub directory: Option<String>,
-    /// Send what differs again, while the application runs, and compare it once more
+    /// Overwrite what differs with the source's version, after saving it as a conflict copy
     #[arg(long)]
     pub repair: bool,
+    /// The node that has the correct data [default: the primary]. Naming the secondary swaps the
+    /// roles, which restarts the application. Without a cluster: `primary` or `secondary`
+    #[arg(long, value_name = "NODE", requires = "repair")]
+    pub source: Option<String>,
+    /// Save both versions of what differs, as a conflict copy on each node
+    #[arg(long)]
+    pub preserve: bool,
+    /// Repair without a conflict copy; the overwritten version is lost
+    #[arg(long, requires = "repair", conflicts_with = "preserve")]
+    pub no_preserve: bool,
+    /// Compare and show what would be done, but change nothing
+    #[arg(long, conflicts_with = "no_wait")]
+    pub dry_run: bool,
     /// Read from the disks, past the page caches
     #[arg(long)]
     pub direct: bool,
@@ -198,11 +219,20 @@ pub struct VerifyArgs {
     #[arg(long, conflicts_with = "stop")]
     pub no_wait: bool,
     /// Stop the one that runs
-    #[arg(long, conflicts_with_all = ["repair", "direct", "max_rate"])]
+    #[arg(long, conflicts_with_all = ["repair", "direct", "max_rate", "preserve", "dry_run"])]
     pub stop: bool,
     /// Stop after this time
     #[arg(long, value_name = "TIME", default_value = "7d", value_parser = duration)]
     pub timeout: Duration,
+}
+
+impl VerifyArgs {
+    /// Returns true if the command may swap the roles of a module.
+    pub fn may_swap(&self) -> bool {
+        self.source
+            .as_deref()
+            .is_some_and(|source| !matches!(source, "primary" | "secondary"))
+    }
 }
 
 const RELEASE_EXAMPLES: &str = "\

@@ -15,6 +15,7 @@ mod status;
 mod support;
 mod switch;
 mod unit;
+mod verify;
 
 use crate::args::{Cli, Command, Global};
 use crate::demo;
@@ -26,7 +27,8 @@ pub fn run(cli: &Cli) -> Outcome {
     if matches!(
         cli.command,
         Command::Stop(_) | Command::Swap(_) | Command::Shutdown(_) | Command::Release(_)
-    ) {
+    ) || matches!(&cli.command, Command::Verify(args) if args.may_swap())
+    {
         step_aside(global);
     }
     match &cli.command {
@@ -54,7 +56,7 @@ pub fn run(cli: &Cli) -> Outcome {
         Command::Support(args) => support::run(args, global),
         Command::Sync(args) => replica::sync(args, global),
         Command::Resync(args) => replica::resync(args, global),
-        Command::Verify(args) => replica::verify(args, global),
+        Command::Verify(args) => verify::run(args, global),
         Command::Kept(args) => kept::run(args, global),
         Command::Release(args) => replica::release(args, global),
         Command::Daemon(args) => process::daemon(args, global),

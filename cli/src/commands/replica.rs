@@ -1,11 +1,10 @@
 //! What is asked of a replica: `sync`, which `sync(2)` cannot do on a FUSE mount; `resync`, now instead of when it is due, and what it
-//! would take;
-//! `verify`, both copies compared while the application runs.
+//! would take.
 //! At last `release` makes it a plain directory again.
 
-use crate::args::{Global, Gone, ReleaseArgs, ResyncArgs, SyncArgs, VerifyArgs};
+use crate::args::{Global, Gone, ReleaseArgs, ResyncArgs, SyncArgs};
 use crate::engine::Request;
-use crate::engine::api::{Confirmed, Status, Synced, VerifyPhase, VerifyStatus, VerifyStopped};
+use crate::engine::api::{Confirmed, Status, Synced};
 use crate::replica::Replica;
 use crate::{engine, node, output, render};
 use cluster::api::status::ModuleStatus;
@@ -18,12 +17,8 @@ use fsrepl::node::registry::{Record, Registry};
 use fsrepl::report::{Data, Failure, FailureKind, State};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
-use signal_hook::consts::{SIGINT, SIGTERM};
 use std::io::IsTerminal;
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 pub fn sync(args: &SyncArgs, global: &Global) -> Outcome {
@@ -65,13 +60,21 @@ pub fn resync(args: &ResyncArgs, global: &Global) -> Outcome {
         return Ok(());
     }
     let start = Instant::now();
-    replica.ask::<Confirmed>(Request::Resync { full: args.full }, ANSWER, global)?;
+    let mut conflict_copies = Vec::new();
+    if args.full {
+        conflict_copies = super::verify::full_resync(&replica, args, global)?;
+    } else {
+        replica.ask::<Confirmed>(Request::Resync { full: false }, ANSWER, global)?;
+    }
     if !args.no_wait {
         until_in_sync(&replica, args, global, start)?;
     }
     if global.json {
         let seconds = start.elapsed().as_secs_f64();
-        output::object(&json!({ "name": name, "in_sync": !args.no_wait, "seconds": seconds }));
+        output::object(
+            &json!({ "name": name, "in_sync": !args.no_wait, "seconds": seconds,
+            "conflict_copies": conflict_copies }),
+        );
     }
     Ok(())
 }
@@ -80,7 +83,8 @@ pub fn resync(args: &ResyncArgs, global: &Global) -> Outcome {
 /// waits for the new one to have begun.
 fn until_in_sync(replica: &Replica, args: &ResyncArgs, global: &Global, start: Instant) -> Outcome {
     let bar = std::io::stderr().is_terminal().then(bar);
-    let mut began = false;
+    // A full resync has already been followed to its end.
+    let mut began = args.full;
     loop {
         let status: Status = replica.ask(Request::Status {}, ANSWER, global)?;
         began |= status.state != State::Prim || start.elapsed() > Duration::from_secs(2);
@@ -127,148 +131,6 @@ fn show(bar: &ProgressBar, status: &Status) {
     bar.set_length(all);
     bar.set_position(done.min(all));
     bar.set_message(render::progress(resync));
-}
-
-const VERIFY_LOOK_EVERY: Duration = Duration::from_millis(100);
-
-pub fn verify(args: &VerifyArgs, global: &Global) -> Outcome {
-    let replica = Replica::find(&args.name, args.directory.as_deref(), global)?;
-    let name = replica.name().to_owned();
-    if args.stop {
-        let VerifyStopped { stopped, .. } = replica.ask(Request::VerifyStop {}, ANSWER, global)?;
-        if global.json {
-            output::object(&json!({ "name": name, "stopped": stopped }));
-        }
-        return Ok(());
-    }
-    let wish = Request::Verify {
-        repair: args.repair,
-        direct: args.direct,
-        max_rate: args.max_rate.unwrap_or(0),
-    };
-    let begun: VerifyStatus = replica.ask(wish, ANSWER, global)?;
-    if args.no_wait {
-        if global.json {
-            tell(&begun, &name);
-        }
-        return Ok(());
-    }
-    let ended = until_compared(&replica, args, global)?;
-    if global.json {
-        tell(&ended, &name);
-    } else {
-        output::text(&render::verified(&ended));
-    }
-    judge(&name, &ended)
-}
-
-fn tell(verify: &VerifyStatus, name: &str) {
-    let mut value = json!(verify);
-    value["name"] = name.into();
-    output::object(&value);
-}
-
-/// Until it has ended. Whoever interrupts this does not want it to go on.
-fn until_compared(
-    replica: &Replica,
-    args: &VerifyArgs,
-    global: &Global,
-) -> Result<VerifyStatus, Failure> {
-    let interrupted = Arc::new(AtomicBool::new(false));
-    for signal in [SIGINT, SIGTERM] {
-        // Without it an interruption leaves the comparison running, and status shows that.
-        let _ = signal_hook::flag::register(signal, interrupted.clone());
-    }
-    let bar = std::io::stderr().is_terminal().then(verify_bar);
-    let start = Instant::now();
-    let mut stopping = false;
-    loop {
-        let look: VerifyStatus = replica.ask(Request::VerifyLook {}, ANSWER, global)?;
-        if !look.running {
-            if let Some(bar) = &bar {
-                bar.finish_and_clear();
-            }
-            return if stopping && start.elapsed() > args.timeout {
-                Err(late(replica.name(), args))
-            } else {
-                Ok(look)
-            };
-        }
-        if let Some(bar) = &bar {
-            bar.set_length(look.objects_total);
-            bar.set_position(look.objects_done);
-            bar.set_message(render::verifying(&look));
-        }
-        if !stopping && (interrupted.load(SeqCst) || start.elapsed() > args.timeout) {
-            stopping = true;
-            replica.ask::<VerifyStopped>(Request::VerifyStop {}, ANSWER, global)?;
-        }
-        std::thread::sleep(VERIFY_LOOK_EVERY);
-    }
-}
-
-fn verify_bar() -> ProgressBar {
-    let style = ProgressStyle::with_template("{bar:30} {pos}/{len} objects  {msg}")
-        .unwrap_or_else(|_| ProgressStyle::default_bar());
-    ProgressBar::new(0).with_style(style)
-}
-
-fn late(name: &str, args: &VerifyArgs) -> Failure {
-    let why = format!(
-        "it was not done after {}",
-        humantime::format_duration(args.timeout)
-    );
-    Failure::new(
-        FailureKind::TimedOut,
-        format!("{name} is not verified"),
-        why,
-        "give it a longer --timeout",
-    )
-}
-
-/// What the end of a verify means to whoever asked for it.
-fn judge(name: &str, ended: &VerifyStatus) -> Outcome {
-    let failed = |why: &str, cure: &str| {
-        Err(Failure::new(
-            FailureKind::Failed,
-            format!("{name} is not verified"),
-            why,
-            cure,
-        ))
-    };
-    let count = ended.difference_count;
-    let (why, cure) = match (ended.phase, ended.left_count) {
-        (VerifyPhase::Stopped, _) => {
-            return failed("it was stopped", "start it again when there is time");
-        }
-        (VerifyPhase::Done, _) if count == 0 => return Ok(()),
-        (VerifyPhase::Done, None) => (
-            format!("{count} differences were found"),
-            format!("`understudy verify {name} --repair` sends them again from here"),
-        ),
-        (VerifyPhase::Done, Some(0)) => (
-            format!("{count} differences were found, and have been repaired"),
-            "find out what changed the other copy".into(),
-        ),
-        (VerifyPhase::Done, Some(left)) => (
-            format!(
-                "{count} differences were found, and {left} are left after they were sent again"
-            ),
-            "look at the other server's log and disk".into(),
-        ),
-        _ => {
-            return failed(
-                ended.reason.as_deref().unwrap_or("no reason given"),
-                "look at `understudy status`, and start it again",
-            );
-        }
-    };
-    Err(Failure::new(
-        FailureKind::Differs,
-        format!("the copies of {name} differed"),
-        why,
-        cure,
-    ))
 }
 
 // `understudy release`: replicated directories of this node become plain ones again. The package calls it before it goes, so

@@ -184,7 +184,8 @@ fn file(
     Ok(())
 }
 
-fn content(source: BorrowedFd<'_>, made: BorrowedFd<'_>, size: u64) -> Sys<()> {
+/// Copies the first `size` bytes of `source` into the empty file `made`.
+pub(super) fn content(source: BorrowedFd<'_>, made: BorrowedFd<'_>, size: u64) -> Sys<()> {
     crate::faults::step("copy-file")?;
     rustix::fs::ftruncate(made, size)?;
     if rustix::fs::ioctl_ficlone(made, source).is_ok() {

@@ -6,12 +6,14 @@ mod aside;
 mod changed;
 pub mod consistent;
 pub mod copy;
+mod differing;
 mod newest;
 mod selected;
 
 pub use aside::{announce, count, move_aside};
 pub use changed::{fits_whole, keep_changes, names_anything};
 pub use copy::CopyError;
+pub use differing::preserve;
 pub use newest::{NewestFile, NewestFiles};
 pub use selected::keep_selected;
 

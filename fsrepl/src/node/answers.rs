@@ -2,7 +2,7 @@
 
 use super::api::{
     DONE, Holding, Kept, KeptTree, Lag, Recorded, Renewed, Request, Resync, ResyncPhase, SCHEMA,
-    Status, Synced, VerifyStopped, View, Waived, say,
+    Status, Synced, VerifyRequest, VerifyStopped, View, Waived, say,
 };
 use super::change::Change;
 use super::estimate::estimate;
@@ -13,7 +13,6 @@ use crate::limits::WATCH_MOST;
 use crate::op::kind;
 use crate::replica::primary::Mode;
 use crate::report::{Failure, FailureKind, State, StateLine};
-use crate::verify::Manner;
 use crossbeam::channel::bounded;
 use rustix::fd::OwnedFd;
 use serde_json::Value;
@@ -68,7 +67,13 @@ pub(super) fn primary(shared: &Arc<Shared>, request: Request) -> Result<Value, F
             &shared.volume.objects,
             &shared.activity_log.dirty(),
         )),
-        Request::Resync { full } => resync_now(shared, full),
+        Request::Resync { full: true } => {
+            super::verify::begin(shared, VerifyRequest::full_resync()).and(say(DONE))
+        }
+        Request::Resync { full: false } => {
+            shared.primary.drop_peer("a resync was asked for", "asked");
+            say(DONE)
+        }
         Request::Kept {} => say(Kept {
             schema: SCHEMA,
             kept: kept(shared),
@@ -85,19 +90,15 @@ pub(super) fn primary(shared: &Arc<Shared>, request: Request) -> Result<Value, F
             shared.status.changed();
             removed.and(say(DONE))
         }
-        Request::Verify {
-            repair,
-            direct,
-            max_rate,
-        } => say(super::verify::begin(
-            shared,
-            repair,
-            Manner { direct, max_rate },
-        )?),
         Request::KeptWaive { .. } => say(Waived {
             schema: SCHEMA,
             waived: false,
         }),
+        Request::Verify(request) => say(super::verify::begin(shared, request)?),
+        Request::VerifyRelease {} => {
+            shared.verify.release();
+            say(DONE)
+        }
         Request::VerifyLook {} => say(shared.verify.look()?),
         Request::VerifyStop {} => say(VerifyStopped {
             schema: SCHEMA,
@@ -110,18 +111,6 @@ pub(super) fn primary(shared: &Arc<Shared>, request: Request) -> Result<Value, F
             "ask on the secondary",
         )),
     }
-}
-
-/// Begins a session anew; with `full` it compares everything, whatever the change tracking says.
-fn resync_now(shared: &Arc<Shared>, full: bool) -> Result<Value, Failure> {
-    shared.full_wanted.fetch_or(full, SeqCst);
-    let words = if full {
-        "a full compare was asked for"
-    } else {
-        "a resync was asked for"
-    };
-    shared.primary.drop_peer(words, "asked");
-    say(DONE)
 }
 
 fn kept(shared: &Arc<Shared>) -> Vec<KeptTree> {

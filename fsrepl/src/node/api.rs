@@ -7,9 +7,10 @@ use super::change::Change;
 use super::identity::Identity;
 use crate::kept::consistent::{Restored, Shown};
 use crate::kept::{Moving, NewestFile};
+use crate::op::{PreserveFailure, Preserved};
 use crate::report::{Cause, Data, Failure, State, Told};
 use crate::transport::TransportStatus;
-use crate::verify::Difference;
+use crate::verify::{Difference, Side};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -82,16 +83,63 @@ pub enum Request {
         dry_run: bool,
     },
     /// Both copies are compared from now on: [`VerifyStatus`], as the next two.
-    Verify {
-        #[serde(default)]
-        repair: bool,
-        #[serde(default)]
-        direct: bool,
-        #[serde(default)]
-        max_rate: u64,
-    },
+    Verify(VerifyRequest),
     VerifyLook {},
     VerifyStop {},
+    /// Lets a repair with [`VerifyRequest::wait_for_release`] overwrite the secondary.
+    VerifyRelease {},
+}
+
+/// The arguments of [`Request::Verify`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VerifyRequest {
+    /// Overwrites the differing objects on the secondary with the primary's version.
+    pub repair: bool,
+    /// Reads from the disks instead of the page caches.
+    pub direct: bool,
+    /// Maximum bytes that each node reads per second; 0 for no limit.
+    pub max_rate: u64,
+    pub preserve: Preserve,
+    /// With `repair`: waits until the pair is in sync, and ends with a resync of everything.
+    pub full: bool,
+    /// With `repair`: pauses in [`VerifyPhase::Preserved`] until [`Request::VerifyRelease`].
+    pub wait_for_release: bool,
+}
+
+impl VerifyRequest {
+    /// Returns the request that implements `resync --full`.
+    pub fn full_resync() -> VerifyRequest {
+        VerifyRequest {
+            repair: true,
+            full: true,
+            ..VerifyRequest::default()
+        }
+    }
+
+    /// Returns true if the version on `side` is saved as a conflict copy.
+    pub fn preserves(&self, side: Side) -> bool {
+        match (self.preserve, side) {
+            (Preserve::Nothing, _) | (Preserve::Overwritten, Side::Primary) => false,
+            (Preserve::Both, _) | (Preserve::Primary, Side::Primary) => true,
+            (Preserve::Overwritten | Preserve::Primary, Side::Secondary) => self.repair,
+        }
+    }
+}
+
+/// Selects the versions of differing objects that are saved as conflict copies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Preserve {
+    /// The version that a repair overwrites.
+    #[default]
+    Overwritten,
+    /// The primary's version as well.
+    Primary,
+    /// Both versions, even without a repair.
+    Both,
+    /// Neither version: the operator has waived the conflict copy.
+    Nothing,
 }
 
 /// Nothing but that it was done.
@@ -430,6 +478,10 @@ pub struct Recorded {
 #[serde(rename_all = "snake_case")]
 pub enum VerifyPhase {
     Comparing,
+    /// Conflict copies are being written.
+    Preserving,
+    /// The conflict copies are durable, and the repair waits for [`Request::VerifyRelease`].
+    Preserved,
     Repairing,
     Done,
     Stopped,
@@ -440,14 +492,20 @@ pub enum VerifyPhase {
 
 impl VerifyPhase {
     pub fn runs(self) -> bool {
-        matches!(self, VerifyPhase::Comparing | VerifyPhase::Repairing)
+        !matches!(
+            self,
+            VerifyPhase::Done | VerifyPhase::Stopped | VerifyPhase::Failed
+        )
     }
 
     /// The worst of several directories' counts: who runs or failed before who is done.
     fn weight(self) -> u8 {
         match self {
-            VerifyPhase::Comparing | VerifyPhase::Repairing => 2,
-            VerifyPhase::Failed | VerifyPhase::Stopped => 1,
+            VerifyPhase::Comparing | VerifyPhase::Preserving | VerifyPhase::Repairing => 4,
+            VerifyPhase::Preserved => 3,
+            // A failure in one directory stops the others, so it is the cause to report.
+            VerifyPhase::Failed => 2,
+            VerifyPhase::Stopped => 1,
             VerifyPhase::Done => 0,
         }
     }
@@ -462,6 +520,8 @@ pub struct VerifyStatus {
     pub running: bool,
     /// Why it failed.
     pub reason: Option<String>,
+    /// Set if it failed because a conflict copy could not be created.
+    pub reason_code: Option<PreserveFailure>,
     pub direct: bool,
     pub repair: bool,
     pub objects_total: u64,
@@ -474,6 +534,7 @@ pub struct VerifyStatus {
     pub difference_count: u64,
     /// After a repair.
     pub left_count: Option<u64>,
+    pub conflict_copies: Vec<ConflictCopy>,
     pub seconds: f64,
     /// The first ones; not in [`Status`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -482,6 +543,18 @@ pub struct VerifyStatus {
     pub directory_name: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub by_directory: Vec<VerifyStatus>,
+}
+
+/// A conflict copy that a verify has created.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ConflictCopy {
+    #[serde(flatten)]
+    pub copy: Preserved,
+    /// The role that the node had when it created the copy.
+    pub side: Side,
+    /// The node's name in a cluster. The command line fills it in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
 }
 
 /// A difference, and of several directories in which.
@@ -627,6 +700,10 @@ impl Together for VerifyStatus {
                 .map(|(_, one)| one.seconds)
                 .fold(0.0, f64::max),
             differences: answers.iter().flat_map(found).collect(),
+            conflict_copies: answers
+                .iter()
+                .flat_map(|(_, one)| one.conflict_copies.clone())
+                .collect(),
             by_directory: answers
                 .iter()
                 .map(|(name, one)| VerifyStatus {

@@ -619,6 +619,12 @@ impl Follower {
                     Question::Data(id, from) => {
                         Said::Data(verify::data(session.objects(), *id, *from))
                     }
+                    Question::Preserve(selection) => {
+                        let copy =
+                            crate::kept::preserve(session.objects(), &self.hidden, selection);
+                        self.status.changed();
+                        Said::Preserved(copy)
+                    }
                 };
                 let answer = Answer {
                     number: query.number,

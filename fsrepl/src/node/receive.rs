@@ -1,7 +1,8 @@
 //! The secondary: from the command line to a directory that follows a primary, and back.
 
 use super::api::{
-    DONE, Kept, KeptTree, PutBack, Recorded, Request, SCHEMA, Status, View, Waived, say,
+    DONE, Kept, KeptTree, PutBack, Recorded, Request, SCHEMA, Status, VerifyRequest, View, Waived,
+    say,
 };
 use super::follow::Follower;
 use super::identity::Identity;
@@ -226,11 +227,14 @@ fn answer(follower: &Arc<Follower>, request: Request) -> Result<Value, Failure> 
             "cannot sync",
             "ask on the primary: it makes both nodes flush",
         ),
-        Request::Verify { .. } | Request::VerifyLook {} | Request::VerifyStop {} => on_the_primary(
+        Request::Verify(VerifyRequest { full: false, .. })
+        | Request::VerifyLook {}
+        | Request::VerifyStop {}
+        | Request::VerifyRelease {} => on_the_primary(
             "cannot verify",
             "ask on the primary: only there can be said what is on its way",
         ),
-        Request::Estimate {} | Request::Resync { .. } => {
+        Request::Estimate {} | Request::Resync { .. } | Request::Verify(_) => {
             on_the_primary("cannot resync", "ask on the primary: it sends")
         }
         Request::Fence {} | Request::Dial {} | Request::Degrade { .. } | Request::Renew { .. } => {

@@ -65,7 +65,7 @@ pub(super) struct Shared {
     pub lost_power: AtomicBool,
     /// Rings when a checkpoint is due at once.
     pub checkpoint_due: EventFlag,
-    /// The operator wants the next session to compare everything.
+    /// The next session compares everything. Set by a verify, after it has preserved what differs.
     pub full_wanted: AtomicBool,
     /// The directory is mounted.
     pub mounted: AtomicBool,
@@ -609,6 +609,7 @@ impl Supervisor {
         bulk: &mut Bulk,
         compare: Compare,
     ) -> Result<Plan, String> {
+        self.mark(shared, shared.verify.take_repair_marks().into_iter())?;
         let full = shared.full_wanted.swap(false, SeqCst);
         if full {
             tracing::info!("everything is compared, as asked");

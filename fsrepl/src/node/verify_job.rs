@@ -1,20 +1,32 @@
 //! The verify of a replica as it is asked for and shown: what it does is in [`super::verify`].
 
 use super::api::{self, VerifyPhase as Phase};
+use crate::activity_log::MarkKey;
+use crate::op::PreserveFailure;
 use crate::report::{Failure, FailureKind};
-use crate::verify::{Difference, Manner, VerifyError, VerifyProgress};
+use crate::verify::{Difference, VerifyError, VerifyProgress};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed, Ordering::SeqCst};
 
 /// The verify of one replica.
 #[derive(Default)]
-pub(super) struct VerifySlot(pub(super) Mutex<Option<Arc<VerifyJob>>>);
+pub(super) struct VerifySlot {
+    pub(super) job: Mutex<Option<Arc<VerifyJob>>>,
+    /// The regions that the next session repairs.
+    ///
+    /// They enter the activity log only after the secondary has recorded that it is inconsistent.
+    /// If they were logged earlier and this node then failed, the secondary would take over and
+    /// overwrite these regions here, where they have not been preserved.
+    pub(super) repair_marks: Mutex<Vec<MarkKey>>,
+}
 
 pub(super) struct VerifyState {
     pub(super) phase: Phase,
     /// Why it failed.
     pub(super) reason: Option<String>,
+    pub(super) reason_code: Option<PreserveFailure>,
+    pub(super) conflict_copies: Vec<api::ConflictCopy>,
     pub(super) listed: Vec<Difference>,
     pub(super) count: u64,
     /// After a repair: how many of them are left.
@@ -24,26 +36,28 @@ pub(super) struct VerifyState {
 
 /// One verify, from its start until the next one.
 pub(super) struct VerifyJob {
-    pub(super) manner: Manner,
-    pub(super) repair: bool,
+    pub(super) request: api::VerifyRequest,
     pub(super) progress: VerifyProgress,
     pub(super) stop: AtomicBool,
+    pub(super) released: AtomicBool,
     pub(super) state: Mutex<VerifyState>,
 }
 
 impl VerifyJob {
-    pub(super) fn new(manner: Manner, repair: bool) -> VerifyJob {
+    pub(super) fn new(request: api::VerifyRequest) -> VerifyJob {
         let state = VerifyState {
             phase: Phase::Comparing,
             reason: None,
+            reason_code: None,
+            conflict_copies: Vec::new(),
             listed: Vec::new(),
             count: 0,
             left: None,
             seconds: None,
         };
         VerifyJob {
-            manner,
-            repair,
+            request,
+            released: AtomicBool::new(false),
             progress: VerifyProgress::default(),
             stop: AtomicBool::new(false),
             state: Mutex::new(state),
@@ -63,6 +77,9 @@ impl VerifyJob {
             Err(why) => {
                 state.phase = Phase::Failed;
                 state.reason = Some(why.to_string());
+                if let VerifyError::Preserve(_, err) = why {
+                    state.reason_code = Some(err.code);
+                }
             }
         }
     }
@@ -76,8 +93,10 @@ impl VerifyJob {
             phase: state.phase,
             running,
             reason: state.reason.clone(),
-            direct: self.manner.direct,
-            repair: self.repair,
+            reason_code: state.reason_code,
+            conflict_copies: state.conflict_copies.clone(),
+            direct: self.request.direct,
+            repair: self.request.repair,
             objects_total: progress.objects.0.load(Relaxed),
             objects_done: progress.objects.1.load(Relaxed),
             bytes_done: progress.bytes.load(Relaxed),
@@ -114,12 +133,12 @@ impl VerifyJob {
 impl VerifySlot {
     /// For status: none if none was asked for since the engine started.
     pub(super) fn brief(&self) -> Option<api::VerifyStatus> {
-        self.0.lock().as_ref().map(|job| job.brief())
+        self.job.lock().as_ref().map(|job| job.brief())
     }
 
     /// With what it has found.
     pub(super) fn look(&self) -> Result<api::VerifyStatus, Failure> {
-        let job = self.0.lock().clone();
+        let job = self.job.lock().clone();
         job.map(|job| job.full()).ok_or_else(|| {
             refused(
                 "none was asked for since this engine started",
@@ -128,9 +147,21 @@ impl VerifySlot {
         })
     }
 
+    /// Lets a repair that waits in [`Phase::Preserved`] continue.
+    pub(super) fn release(&self) {
+        if let Some(job) = self.job.lock().as_ref() {
+            job.released.store(true, SeqCst);
+        }
+    }
+
+    /// Removes and returns the regions that the session being planned has to repair.
+    pub(super) fn take_repair_marks(&self) -> Vec<MarkKey> {
+        std::mem::take(&mut self.repair_marks.lock())
+    }
+
     /// Ends what runs, soon.
     pub(super) fn stop(&self) -> bool {
-        let job = self.0.lock().clone();
+        let job = self.job.lock().clone();
         job.is_some_and(|job| {
             job.stop.store(true, SeqCst);
             job.runs()

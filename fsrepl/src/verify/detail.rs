@@ -19,9 +19,17 @@ fn short(value: &[u8]) -> [u8; 16] {
     digest::of(value)
 }
 
+/// A summary of the entries of a directory.
+#[derive(Default)]
+pub struct Listing {
+    count: usize,
+    /// An entry has no object ID, which means that it was created out of band.
+    pub has_unknown: bool,
+}
+
 /// The details of one object, and how many names they cover. The caller holds the object's lock where that has to be
 /// one moment. Names that `exclude` matches are left out.
-pub fn detail(objects: &Objects, id: ObjectId, exclude: &Exclude) -> Sys<(Detail, usize)> {
+pub fn detail(objects: &Objects, id: ObjectId, exclude: &Exclude) -> Sys<(Detail, Listing)> {
     credentials::as_root();
     let live = objects.for_reading(id)?;
     let mut stat = rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH)?;
@@ -44,12 +52,16 @@ pub fn detail(objects: &Objects, id: ObjectId, exclude: &Exclude) -> Sys<(Detail
         )),
         _ => None,
     };
-    let (names, count) = match kind {
+    let (names, listing) = match kind {
         Kind::Directory => {
             let entries = sorted(objects, &live, exclude)?;
-            (Some(digest_of(&entries)), entries.len())
+            let listing = Listing {
+                count: entries.len(),
+                has_unknown: entries.iter().any(|(_, id)| id.0 == 0),
+            };
+            (Some(digest_of(&entries)), listing)
         }
-        _ => (None, 0),
+        _ => (None, Listing::default()),
     };
     let detail = Detail {
         mode: stat.st_mode,
@@ -71,7 +83,7 @@ pub fn detail(objects: &Objects, id: ObjectId, exclude: &Exclude) -> Sys<(Detail
         },
         names,
     };
-    Ok((detail, count))
+    Ok((detail, listing))
 }
 
 fn value_of(fd: BorrowedFd<'_>, name: &CStr) -> Sys<[u8; 16]> {
@@ -144,7 +156,7 @@ pub fn details(objects: &Objects, ids: &[ObjectId]) -> Vec<Option<Detail>> {
         let found = detail(objects, *id, &Exclude::default()).ok();
         drop(held);
         bytes += found.as_ref().map_or(1, |(detail, _)| size_of(detail));
-        names += found.as_ref().map_or(0, |(_, count)| *count);
+        names += found.as_ref().map_or(0, |(_, listing)| listing.count);
         answers.push(found.map(|(detail, _)| detail));
         if bytes >= VERIFY_ANSWER || names >= VERIFY_NAMES {
             break;

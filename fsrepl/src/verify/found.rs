@@ -5,8 +5,10 @@ use crate::apply::{Volume, read_directory};
 use crate::id::ObjectId;
 use crate::limits::{
     JOURNAL_EXTENT, VERIFY_LISTED, VERIFY_LISTED_BYTES, VERIFY_MARKS, VERIFY_RANGES,
+    VERIFY_SELECTION_BYTES,
 };
 use crate::objects::{Kind, credentials};
+use crate::op::{Bytes, Selection};
 use rustix::fd::{AsFd, AsRawFd};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -53,6 +55,62 @@ impl Difference {
     }
 }
 
+/// One of the two replicas, identified by its current role.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Side {
+    /// The replica that the application uses.
+    Primary,
+    /// The replica that receives its changes.
+    Secondary,
+}
+
+impl std::fmt::Display for Side {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Side::Primary => "primary",
+            Side::Secondary => "secondary",
+        })
+    }
+}
+
+/// A [`Selection`] that always fits into one request.
+#[derive(Debug, Default)]
+struct BoundedSelection {
+    selection: Selection,
+    /// An upper bound of the encoded size.
+    bytes: usize,
+}
+
+impl BoundedSelection {
+    /// An upper bound of the encoded size of an ID, with the framing of its list entry.
+    const ENTRY_BYTES: usize = 13;
+
+    fn add_object(&mut self, id: ObjectId) {
+        if !self.selection.objects.contains(&id) && self.reserve(Self::ENTRY_BYTES) {
+            self.selection.objects.insert(id);
+        }
+    }
+
+    fn add_name(&mut self, dir: ObjectId, name: &[u8]) {
+        if self.reserve(Self::ENTRY_BYTES + name.len()) {
+            self.selection.names.push((dir, Bytes::from(name)));
+        }
+    }
+
+    /// Returns false if the lists are full. The whole replica is selected from then on.
+    fn reserve(&mut self, bytes: usize) -> bool {
+        self.bytes = self.bytes.saturating_add(bytes);
+        if self.bytes > VERIFY_SELECTION_BYTES {
+            self.selection = Selection {
+                everything: true,
+                ..Selection::default()
+            };
+        }
+        !self.selection.everything
+    }
+}
+
 /// Everything found.
 #[derive(Debug, Default)]
 pub struct Differences {
@@ -63,11 +121,16 @@ pub struct Differences {
     bytes: usize,
     keys: BTreeSet<MarkKey>,
     objects: BTreeSet<ObjectId>,
+    on_primary: BoundedSelection,
+    on_secondary: BoundedSelection,
 }
 
 impl Differences {
     /// Enters a difference of object `id` (for names: of the directory). Adjacent ranges become one.
     pub fn enter(&mut self, id: ObjectId, mut difference: Difference) {
+        if matches!(difference.kind, How::Attributes | How::Content) {
+            self.select_object(id);
+        }
         let goes_on =
             |last: &&mut Difference| last.kind == How::Content && last.path == difference.path;
         if difference.kind == How::Content
@@ -101,6 +164,30 @@ impl Differences {
         if self.listed.len() < VERIFY_LISTED && self.bytes + bytes <= VERIFY_LISTED_BYTES {
             self.bytes += bytes;
             self.listed.push(difference);
+        }
+    }
+
+    /// Selects both versions of an object for preservation.
+    pub fn select_object(&mut self, id: ObjectId) {
+        self.on_primary.add_object(id);
+        self.on_secondary.add_object(id);
+    }
+
+    /// Selects a directory entry for preservation, on each side that has it.
+    pub fn select_name(&mut self, dir: ObjectId, name: &[u8], kind: How) {
+        if kind != How::Extra {
+            self.on_primary.add_name(dir, name);
+        }
+        if kind != How::Missing {
+            self.on_secondary.add_name(dir, name);
+        }
+    }
+
+    /// Returns everything that `side` would lose if it were overwritten from the other side.
+    pub fn selection(&self, side: Side) -> &Selection {
+        match side {
+            Side::Primary => &self.on_primary.selection,
+            Side::Secondary => &self.on_secondary.selection,
         }
     }
 
@@ -248,6 +335,21 @@ mod tests {
             found.marks().into_iter().collect::<BTreeSet<_>>(),
             BTreeSet::from(marks)
         );
+    }
+
+    #[test]
+    fn a_selection_that_outgrows_one_request_selects_everything() {
+        let mut found = Differences::default();
+        let (dir, name) = (ObjectId(1 << 40), [b'n'; 255]);
+        for _ in 0..VERIFY_SELECTION_BYTES / (name.len() + BoundedSelection::ENTRY_BYTES) {
+            found.select_name(dir, &name, How::Extra);
+        }
+        let full = found.selection(Side::Secondary);
+        assert!(!full.everything);
+        assert!(crate::op::encode(full).len() <= VERIFY_SELECTION_BYTES + 16);
+        found.select_name(dir, &name, How::Extra);
+        assert!(found.selection(Side::Secondary).everything);
+        assert!(found.selection(Side::Primary).is_empty());
     }
 
     #[test]

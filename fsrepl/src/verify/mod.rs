@@ -16,13 +16,13 @@ mod tests;
 
 pub use detail::{data, details, entries};
 pub(crate) use found::of as place_of;
-pub use found::{Difference, Differences, How};
+pub use found::{Difference, Differences, How, Side};
 
 use crate::apply::Volume;
 use crate::id::{IdSet, ObjectId};
 use crate::limits::{OBJECTS_RANGE, RESYNC_ROUND};
 use crate::objects::Kind;
-use crate::op::{Bytes, Detail, Query, Question, Said};
+use crate::op::{Bytes, Detail, PreserveError, Preserved, Query, Question, Said, Selection};
 use crate::resync::{BulkChannel, ResyncStream};
 use crate::sys::Sys;
 use detail::{detail, sorted};
@@ -102,6 +102,12 @@ pub enum VerifyError {
     /// Direct reading is not possible.
     #[error("{0} has no direct reading: do without --direct")]
     NotDirect(&'static str),
+    /// A conflict copy could not be created, so the repair did not start.
+    #[error("cannot preserve the {0}'s version: {1}; nothing was overwritten")]
+    Preserve(Side, PreserveError),
+    /// The other directories of the module did not become ready for the repair in time.
+    #[error("timed out waiting for the module's other directories; nothing was overwritten")]
+    NotReleased,
     /// It was told to.
     #[error("it was stopped")]
     Stopped,
@@ -210,6 +216,18 @@ impl<'a> Verify<'a> {
         Ok(self.found)
     }
 
+    /// Requests a conflict copy from the secondary and waits until it is durable.
+    pub fn preserve_on_secondary(
+        mut self,
+        selection: &Selection,
+    ) -> Result<Option<Preserved>, VerifyError> {
+        let number = self.ask(Question::Preserve(selection.clone()))?;
+        let Said::Preserved(copy) = self.answer(number)? else {
+            return Err(nonsense());
+        };
+        copy.map_err(|err| VerifyError::Preserve(Side::Secondary, err))
+    }
+
     /// Asks about `part` before it looks at the one before: both nodes are never without work.
     fn step(
         &mut self,
@@ -289,6 +307,12 @@ impl<'a> Verify<'a> {
     fn here(&self, id: ObjectId) -> Result<Option<Detail>, VerifyError> {
         let volume = self.volume;
         match detail(&volume.objects, id, &volume.exclude) {
+            // Equal digests prove nothing about entries without an ID. Omitting the digest makes
+            // the caller compare the entries one by one.
+            Ok((detail, listing)) if listing.has_unknown => Ok(Some(Detail {
+                names: None,
+                ..detail
+            })),
             Ok((detail, _)) => Ok(Some(detail)),
             Err(why) => self.unless_gone(id, Err(why)),
         }
@@ -360,6 +384,7 @@ impl<'a> Verify<'a> {
                 continue;
             }
             self.found.suspect(id);
+            self.found.select_object(id);
             let path = found::of(self.volume, id);
             self.enter(id, Difference::new(&path, How::Missing));
         }
@@ -480,8 +505,11 @@ impl Verify<'_> {
                     let (Some((name, our)), Some((_, their))) = (ours.next(), theirs.next()) else {
                         continue;
                     };
-                    // What this node itself does not know by an id cannot be told from something else.
-                    if our != their && our.0 != 0 {
+                    if our.0 == 0 && their.0 == 0 {
+                        // Created out of band on both nodes. Content is compared by ID, so these
+                        // may be equal, but a resync of the directory would overwrite one of them.
+                        self.found.select_name(dir, name, How::Replaced);
+                    } else if our != their {
                         self.found.suspect(*our);
                         self.named.insert(*our);
                         self.name(dir, name, How::Replaced);
@@ -492,6 +520,7 @@ impl Verify<'_> {
     }
 
     fn name(&mut self, dir: ObjectId, name: &[u8], kind: How) {
+        self.found.select_name(dir, name, kind);
         let path = found::name_in(self.volume, dir, name);
         self.enter(dir, Difference::new(&path, kind));
     }

@@ -286,7 +286,7 @@ fn answer_query(objects: &Objects, question: &Question) {
         Question::Details(ids) => drop(verify::details(objects, ids)),
         Question::Entries { dir, after } => drop(verify::entries(objects, *dir, after)),
         Question::Data(id, from) => drop(verify::data(objects, *id, *from)),
-        Question::Marks(_) | Question::Made => {}
+        Question::Marks(_) | Question::Made | Question::Preserve(_) => {}
     }
 }
 

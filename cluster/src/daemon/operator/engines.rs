@@ -1,11 +1,11 @@
 //! What an operator asks of a module's engines: the one of the directory that is named, else all, and their answers as one.
 
 use super::super::node::Node;
-use super::usage;
+use super::{repair, usage};
 use crate::config::Module;
 use fsrepl::node::api::{
-    Confirmed, Exported, Kept, Request, Status, Synced, Together, VerifyStatus, VerifyStopped,
-    Waived,
+    Confirmed, Exported, Kept, Request, Status, Synced, Together, VerifyRequest, VerifyStatus,
+    VerifyStopped, Waived,
 };
 use fsrepl::node::estimate::Estimate;
 use fsrepl::node::{control, keeping};
@@ -47,27 +47,12 @@ pub fn ask(
         Request::Status {} => engines.together::<Status>(request),
         Request::Sync {} => engines.together::<Synced>(request),
         Request::Estimate {} => engines.together::<Estimate>(request),
+        Request::Resync { full: true } => engines.verify(VerifyRequest::full_resync()),
         Request::Resync { .. } => engines.together::<Confirmed>(request),
         Request::Kept {} => engines.together::<Kept>(request),
         Request::VerifyLook {} => engines.together::<VerifyStatus>(request),
         Request::VerifyStop {} => engines.together::<VerifyStopped>(request),
-        &Request::Verify {
-            repair,
-            direct,
-            max_rate,
-        } => {
-            // For all directories together; 0 is no limit.
-            let shared = if max_rate == 0 {
-                0
-            } else {
-                (max_rate / engines.all.len() as u64).max(1)
-            };
-            engines.together::<VerifyStatus>(&Request::Verify {
-                repair,
-                direct,
-                max_rate: shared,
-            })
-        }
+        Request::Verify(request) => engines.verify(*request),
         Request::KeptWaive { .. } => engines.together::<Waived>(request),
         Request::KeptRemove { .. } => engines.first::<Confirmed>(request),
         Request::KeptExport { .. } => engines.first::<Exported>(request),
@@ -169,6 +154,27 @@ impl Engines<'_> {
             ));
         }
         Ok(json!(A::together(answers)))
+    }
+
+    /// Starts a verify in every directory.
+    fn verify(&self, mut request: VerifyRequest) -> Result<Value, Failure> {
+        // The limit applies to all directories together; 0 is no limit.
+        if request.max_rate != 0 {
+            request.max_rate = (request.max_rate / self.all.len() as u64).max(1);
+        }
+        request.wait_for_release = request.repair && self.all.len() > 1;
+        if !request.wait_for_release {
+            return self.together::<VerifyStatus>(&Request::Verify(request));
+        }
+        let mut repair = repair::Repair::new(self.run);
+        let mut answers = Vec::new();
+        for engine in &self.all {
+            let status = self.call::<VerifyStatus>(engine, &Request::Verify(request))?;
+            repair.add(&engine.name);
+            answers.push((engine.directory.to_owned(), status));
+        }
+        repair.coordinate()?;
+        Ok(json!(VerifyStatus::together(answers)))
     }
 
     /// From the directory that keeps it.

@@ -5,6 +5,7 @@ mod config;
 pub mod create;
 mod engines;
 mod first;
+mod repair;
 pub mod status;
 
 pub use status::redact;

@@ -225,7 +225,9 @@ impl BulkChannel for Questions<'_> {
                 let owed = state.target.as_ref().map(|target| target.owed.clone());
                 Said::Made(owed.map(|owed| owed.lock().tell()).unwrap_or_default())
             }
-            Question::Marks(_) => return Err("nobody asks that here".into()),
+            Question::Marks(_) | Question::Preserve(_) => {
+                return Err("nobody asks that here".into());
+            }
             Question::Details(ids) => Said::Details(verify::details(objects, ids)),
             Question::Entries { dir, after } => {
                 Said::Entries(verify::entries(objects, *dir, after))

@@ -1,0 +1,193 @@
+//! The text that `verify` prints besides the list of differences.
+
+use crate::args::VerifyArgs;
+use crate::engine::api::{VerifyPhase, VerifyStatus};
+use crate::render;
+use fsrepl::node::options::Outcome;
+use fsrepl::op::PreserveFailure;
+use fsrepl::report::{Failure, FailureKind};
+use fsrepl::verify::Side;
+
+/// The module or stand-alone replica being verified, with the roles at the start of the command.
+pub struct Subject {
+    pub name: String,
+    /// The value of `--directory`.
+    pub directory: Option<String>,
+    pub is_module: bool,
+    /// The primary and the secondary. `None` without a cluster or without a primary.
+    pub nodes: Option<[String; 2]>,
+}
+
+impl Subject {
+    /// Returns the name of the node that has the role `side`.
+    pub fn node(&self, side: Side) -> Option<&str> {
+        let [primary, secondary] = self.nodes.as_ref()?;
+        Some(match side {
+            Side::Primary => primary,
+            Side::Secondary => secondary,
+        })
+    }
+
+    /// Returns the value of `--source` that selects `side`.
+    pub fn source(&self, side: Side) -> String {
+        self.node(side)
+            .map_or_else(|| side.to_string(), str::to_owned)
+    }
+
+    /// Returns "node1 (the primary)" or, without a cluster, "the primary".
+    fn describe(&self, side: Side) -> String {
+        match self.node(side) {
+            Some(node) => format!("{node} (the {side})"),
+            None => format!("the {side}"),
+        }
+    }
+
+    /// Returns a `verify` command line with these options.
+    fn command(&self, options: &str) -> String {
+        let name = &self.name;
+        match &self.directory {
+            Some(dir) => format!("understudy verify {name} --directory {dir} {options}"),
+            None => format!("understudy verify {name} {options}"),
+        }
+    }
+}
+
+/// Describes a repair before it starts.
+pub fn plan(subject: &Subject, source: Side, args: &VerifyArgs) -> String {
+    let (target, swap) = match source {
+        Side::Primary => (Side::Secondary, ""),
+        Side::Secondary => (
+            Side::Primary,
+            "If anything differs, the roles are swapped first, which restarts the application.\n",
+        ),
+    };
+    let (source, target) = (subject.describe(source), subject.describe(target));
+    let fate = if args.no_preserve {
+        "overwritten without a conflict copy"
+    } else {
+        "saved as a conflict copy and then overwritten"
+    };
+    let dry_run = if args.dry_run {
+        "Dry run: nothing is changed.\n"
+    } else {
+        ""
+    };
+    format!(
+        "{dry_run}The source of the repair is {source}. verify cannot determine whether its data is correct.\n\
+         Whatever differs on {target} is {fate}.\n{swap}"
+    )
+}
+
+/// Explains how to proceed after differences were found.
+pub fn guidance(subject: &Subject) -> String {
+    let repair = |side| subject.command(&format!("--repair --source {}", subject.source(side)));
+    let effect = if subject.is_module {
+        "swaps the roles"
+    } else {
+        "prints the steps"
+    };
+    format!(
+        "\nverify cannot determine which copy is correct: either node may hold the damaged one.\n\
+         To inspect both versions, read the listed files in the replicated directory on each node,\n\
+         or save them as conflict copies:\n    {}\n\
+         Then name the node that has the correct data. The overwritten version is kept.\n    {}\n    {}    # {effect}\n",
+        subject.command("--preserve"),
+        repair(Side::Primary),
+        repair(Side::Secondary),
+    )
+}
+
+/// Returns the steps that repair a stand-alone pair from its secondary.
+pub fn manual_swap(subject: &Subject) -> String {
+    format!(
+        "(1) on the primary, run `{}`; (2) stop the application, then `understudy mount`, then \
+         `understudy receive`; (3) start `understudy receive` on the former primary and \
+         `understudy mount` on the other node; (4) when `status` shows PRIM there, run `{}` there",
+        subject.command("--preserve"),
+        subject.command("--repair"),
+    )
+}
+
+/// Lists the conflict copies that were created, one per line.
+pub fn conflict_copies(subject: &Subject, status: &VerifyStatus) -> String {
+    let mut text = String::new();
+    for saved in &status.conflict_copies {
+        let node = saved.node.clone();
+        text += &format!(
+            "the version on {} was saved as conflict copy {} ({} files, {}); see `understudy kept {}`\n",
+            node.unwrap_or_else(|| format!("the {}", saved.side)),
+            saved.copy.id,
+            saved.copy.files,
+            render::bytes(saved.copy.bytes),
+            subject.name,
+        );
+    }
+    text
+}
+
+/// Returns the error for a verify that was stopped or has failed.
+pub fn incomplete(what: String, status: &VerifyStatus) -> Failure {
+    let waiver = "to overwrite without a conflict copy, use --no-preserve";
+    let hint = match status.reason_code {
+        Some(PreserveFailure::NoSpace) => format!(
+            "free space on that node (a conflict copy may use half of it) and run the command again; {waiver}"
+        ),
+        Some(PreserveFailure::Other) => format!(
+            "check that node's disk, copy the readable files elsewhere, and run the command again; {waiver}"
+        ),
+        Some(PreserveFailure::Changed) => "run the command again".to_owned(),
+        Some(PreserveFailure::Interrupted) => "check the secondary's log, wait until both nodes \
+            are in sync and run the same version, and run the command again"
+            .to_owned(),
+        None => "see `understudy status`, and run the command again".to_owned(),
+    };
+    let cause = status.reason.as_deref().unwrap_or("it was stopped");
+    Failure::new(FailureKind::Failed, what, cause, hint)
+}
+
+/// Returns the result of the command.
+pub fn outcome(subject: &Subject, source: Side, status: &VerifyStatus) -> Outcome {
+    let (name, count) = (&subject.name, status.difference_count);
+    if status.phase != VerifyPhase::Done {
+        let action = if status.repair { "repair" } else { "verify" };
+        return Err(incomplete(format!("failed to {action} {name}"), status));
+    }
+    if count == 0 {
+        return Ok(());
+    }
+    let source = subject
+        .node(source)
+        .map_or_else(|| format!("the {source}"), str::to_owned);
+    let (cause, hint) = match status.left_count {
+        None => (
+            format!(
+                "{count} differences were found, and verify cannot determine which copy is correct"
+            ),
+            format!(
+                "inspect the files on both nodes (`{}` saves both versions), then run `{}` with the node that has the correct data",
+                subject.command("--preserve"),
+                subject.command(&format!(
+                    "--repair --source {}|{}",
+                    subject.source(Side::Primary),
+                    subject.source(Side::Secondary)
+                )),
+            ),
+        ),
+        Some(0) if status.conflict_copies.is_empty() => (
+            format!("{count} differences were repaired from {source}"),
+            "check the disks of both nodes".to_owned(),
+        ),
+        Some(0) => (
+            format!("{count} differences were repaired from {source}"),
+            format!(
+                "check the data and the disks before you remove the overwritten version, which `understudy kept {name}` lists"
+            ),
+        ),
+        Some(left) => (
+            format!("{left} of {count} differences remain after the repair from {source}"),
+            "check the logs and the disks of both nodes".to_owned(),
+        ),
+    };
+    let what = format!("the copies of {name} differed");
+    Err(Failure::new(FailureKind::Differs, what, cause, hint))
+}

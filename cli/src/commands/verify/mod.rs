@@ -1,0 +1,429 @@
+//! `understudy verify`: compares both copies and repairs one from the other.
+//!
+//! An engine only ever repairs the secondary from the primary. To repair from the secondary, this
+//! command swaps the roles first, so that no data changes under a running application (ADR 62).
+
+mod messages;
+
+use crate::args::{Global, ResyncArgs, VerifyArgs};
+use crate::engine::Request;
+use crate::engine::api::{
+    ConflictCopy, Preserve, VerifyPhase, VerifyRequest, VerifyStatus, VerifyStopped,
+};
+use crate::model::ModuleStatus;
+use crate::replica::Replica;
+use crate::{node, output, render};
+use cluster::api::{self, Forwarded, Ordered, ToEngine};
+use fsrepl::node::options::Outcome;
+use fsrepl::report::{Failure, FailureKind};
+use fsrepl::verify::Side;
+use indicatif::{ProgressBar, ProgressStyle};
+use messages::Subject;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+use signal_hook::consts::{SIGINT, SIGTERM};
+use std::io::IsTerminal;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::{Duration, Instant};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The time allowed for a swap and the resync that follows it.
+const SWAP_TIMEOUT: Duration = Duration::from_secs(600);
+
+pub fn run(args: &VerifyArgs, global: &Global) -> Outcome {
+    let replica = Replica::find(&args.name, args.directory.as_deref(), global)?;
+    let name = replica.name();
+    if args.stop {
+        let VerifyStopped { stopped, .. } =
+            replica.ask(Request::VerifyStop {}, REQUEST_TIMEOUT, global)?;
+        if global.json {
+            output::object(&json!({ "name": name, "stopped": stopped }));
+        }
+        return Ok(());
+    }
+    let subject = describe(name, args.directory.as_deref(), global)?;
+    let source = choose_source(args, &subject)?;
+    let command = Verification {
+        args,
+        global,
+        replica: &replica,
+        subject,
+        source,
+        started: Instant::now(),
+        interrupted: Arc::default(),
+    };
+    command.execute()
+}
+
+/// Starts `resync --full` and, unless `--no-wait` is given, waits for it. Returns the conflict
+/// copies that it created. An interruption or a timeout does not stop the resync.
+pub fn full_resync(
+    replica: &Replica,
+    args: &ResyncArgs,
+    global: &Global,
+) -> Result<Vec<ConflictCopy>, Failure> {
+    let subject = describe(replica.name(), args.directory.as_deref(), global)?;
+    let primary = Primary::new(replica, &subject, Side::Primary, global);
+    let mut request = VerifyRequest::full_resync();
+    if args.no_preserve {
+        request.preserve = Preserve::Nothing;
+    }
+    primary.request::<VerifyStatus>(Request::Verify(request))?;
+    if args.no_wait {
+        return Ok(Vec::new());
+    }
+    let started = Instant::now();
+    let what = format!("the full resync of {} did not complete", subject.name);
+    let mut status = primary.wait(|| {
+        if started.elapsed() <= args.timeout {
+            return Ok(());
+        }
+        let (cause, hint) = (
+            "the timeout expired",
+            "it continues; see `understudy status`",
+        );
+        Err(Failure::new(FailureKind::TimedOut, &what, cause, hint))
+    })?;
+    name_nodes(&mut status, &subject, Side::Primary);
+    if !global.json {
+        output::text(&messages::conflict_copies(&subject, &status));
+    }
+    match status.phase {
+        VerifyPhase::Done => Ok(status.conflict_copies),
+        _ => Err(messages::incomplete(what, &status)),
+    }
+}
+
+/// Looks up the current roles. A replica without a cluster has no node names.
+fn describe(name: &str, directory: Option<&str>, global: &Global) -> Result<Subject, Failure> {
+    let cluster = match node::status(global, Some(name)) {
+        Ok(cluster) => Some(cluster),
+        Err(err) if node::is_away(&err) => None,
+        Err(err) => return Err(err),
+    };
+    let module = cluster.as_ref().and_then(|cluster| cluster.module(name));
+    let nodes = |module: &ModuleStatus| {
+        let primary = &module.leader()?.node;
+        Some([primary.clone(), module.other(primary)?.node.clone()])
+    };
+    Ok(Subject {
+        name: name.to_owned(),
+        directory: directory.map(str::to_owned),
+        is_module: module.is_some(),
+        nodes: module.and_then(nodes),
+    })
+}
+
+/// Resolves `--source` to the current role of that node.
+fn choose_source(args: &VerifyArgs, subject: &Subject) -> Result<Side, Failure> {
+    let Some(source) = args.source.as_deref() else {
+        return Ok(Side::Primary);
+    };
+    let what = format!("cannot repair {} from {source}", subject.name);
+    let fail = |kind, cause: &str, hint: &str| Err(Failure::new(kind, &what, cause, hint));
+    if subject.is_module && subject.nodes.is_none() {
+        let hint = "start it, and wait until both nodes are in sync";
+        return fail(FailureKind::Refused, "the module has no primary", hint);
+    }
+    let [primary, secondary] = [Side::Primary, Side::Secondary].map(|side| subject.source(side));
+    if source == primary {
+        Ok(Side::Primary)
+    } else if source != secondary {
+        let hint = format!("use `--source {primary}` or `--source {secondary}`");
+        fail(FailureKind::Usage, "that is not one of its nodes", &hint)
+    } else if !subject.is_module {
+        let cause = "the source must be the primary, and there is no cluster to swap the roles";
+        fail(FailureKind::Refused, cause, &messages::manual_swap(subject))
+    } else if args.no_wait {
+        let cause = "this command has to wait for the swap before it can repair";
+        fail(FailureKind::Usage, cause, "leave out --no-wait")
+    } else {
+        Ok(Side::Secondary)
+    }
+}
+
+/// Fills in the node of each conflict copy. `ran_on` is the role that the node which ran the verify
+/// had when `subject` was looked up.
+fn name_nodes(status: &mut VerifyStatus, subject: &Subject, ran_on: Side) {
+    for copy in &mut status.conflict_copies {
+        let side = if copy.side == ran_on {
+            Side::Primary
+        } else {
+            Side::Secondary
+        };
+        copy.node = subject.node(side).map(str::to_owned);
+    }
+}
+
+/// The engine that is expected to be the primary.
+///
+/// Requests go to a fixed node, so that a failover cannot reverse the direction of a repair: a
+/// secondary refuses them.
+struct Primary<'a> {
+    replica: &'a Replica,
+    subject: &'a Subject,
+    node: Option<&'a str>,
+    /// The engine's control socket can be used directly.
+    is_local: bool,
+    global: &'a Global,
+}
+
+impl<'a> Primary<'a> {
+    /// Addresses the node that had the role `side` when `subject` was looked up.
+    fn new(replica: &'a Replica, subject: &'a Subject, side: Side, global: &'a Global) -> Self {
+        Primary {
+            replica,
+            subject,
+            node: subject.node(side),
+            is_local: side == Side::Primary && matches!(replica, Replica::Here(_)),
+            global,
+        }
+    }
+
+    fn request<A: DeserializeOwned>(&self, request: Request) -> Result<A, Failure> {
+        if self.is_local {
+            return self.replica.ask(request, REQUEST_TIMEOUT, self.global);
+        }
+        let request = api::Request::Engine(ToEngine {
+            module: self.subject.name.clone(),
+            node: self.node.map(str::to_owned),
+            directory: self.subject.directory.clone(),
+            request,
+        });
+        node::ask(self.global, &request, REQUEST_TIMEOUT)
+            .map(|response: Forwarded<A>| response.answer)
+    }
+
+    /// Shows the progress of the running verify until it completes or `on_poll` fails.
+    fn wait(&self, mut on_poll: impl FnMut() -> Outcome) -> Result<VerifyStatus, Failure> {
+        let bar = std::io::stderr().is_terminal().then(progress_bar);
+        loop {
+            let status: VerifyStatus = self.request(Request::VerifyLook {})?;
+            if !status.running {
+                bar.inspect(ProgressBar::finish_and_clear);
+                return Ok(status);
+            }
+            if let Some(bar) = &bar {
+                bar.set_length(status.objects_total);
+                bar.set_position(status.objects_done);
+                bar.set_message(render::verifying(&status));
+            }
+            on_poll()?;
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+}
+
+fn progress_bar() -> ProgressBar {
+    let style = ProgressStyle::with_template("{bar:30} {pos}/{len} objects  {msg}")
+        .unwrap_or_else(|_| ProgressStyle::default_bar());
+    ProgressBar::new(0).with_style(style)
+}
+
+/// One execution of the command.
+struct Verification<'a> {
+    args: &'a VerifyArgs,
+    global: &'a Global,
+    replica: &'a Replica,
+    subject: Subject,
+    /// The role that the source of a repair had when the command started.
+    source: Side,
+    started: Instant,
+    interrupted: Arc<AtomicBool>,
+}
+
+impl Verification<'_> {
+    fn execute(&self) -> Outcome {
+        let args = self.args;
+        for signal in [SIGINT, SIGTERM] {
+            // Without the handler, an interruption leaves the verify running, as status shows.
+            let _ = signal_hook::flag::register(signal, self.interrupted.clone());
+        }
+        let needs_swap = self.source == Side::Secondary;
+        if needs_swap {
+            // Fail before the comparison if a swap would be refused.
+            self.request_swap(true)?;
+        }
+        if args.repair {
+            self.print(&messages::plan(&self.subject, self.source, args));
+        }
+        let mut status = self.verify(Side::Primary, self.first_request())?;
+        if args.no_wait {
+            self.print_json(&status);
+            return Ok(());
+        }
+        self.print(&render::verified(&status));
+        self.print(&messages::conflict_copies(&self.subject, &status));
+        let has_differences = status.phase == VerifyPhase::Done && status.difference_count > 0;
+        if has_differences && !args.repair {
+            self.print(&messages::guidance(&self.subject));
+        }
+        if has_differences && needs_swap && !args.dry_run {
+            self.swap()?;
+            let repaired = self.verify(Side::Secondary, self.repair_request())?;
+            self.print(&messages::conflict_copies(&self.subject, &repaired));
+            status = merge(status, repaired);
+        }
+        self.print_json(&status);
+        messages::outcome(&self.subject, self.source, &status)
+    }
+
+    fn repair_request(&self) -> VerifyRequest {
+        VerifyRequest {
+            repair: true,
+            direct: self.args.direct,
+            max_rate: self.args.max_rate.unwrap_or(0),
+            preserve: if self.args.no_preserve {
+                Preserve::Nothing
+            } else {
+                Preserve::Overwritten
+            },
+            ..VerifyRequest::default()
+        }
+    }
+
+    /// Returns the request for the node that is the primary when the command starts.
+    fn first_request(&self) -> VerifyRequest {
+        let args = self.args;
+        let preserve = if args.dry_run || args.no_preserve {
+            Preserve::Nothing
+        } else if args.preserve {
+            Preserve::Both
+        } else if self.source == Side::Secondary {
+            // The resync after the swap overwrites the regions that the application writes to on
+            // the new primary, before the repair has had a chance to preserve them.
+            Preserve::Primary
+        } else {
+            Preserve::Overwritten
+        };
+        VerifyRequest {
+            repair: args.repair && !args.dry_run && self.source == Side::Primary,
+            preserve,
+            ..self.repair_request()
+        }
+    }
+
+    /// Runs a verify on the node that had the role `on` when the command started.
+    fn verify(&self, on: Side, request: VerifyRequest) -> Result<VerifyStatus, Failure> {
+        let primary = Primary::new(self.replica, &self.subject, on, self.global);
+        let started = primary.request(Request::Verify(request))?;
+        if self.args.no_wait {
+            return Ok(started);
+        }
+        let mut is_stopping = false;
+        let mut status = primary.wait(|| {
+            if !is_stopping && (self.interrupted.load(SeqCst) || self.is_overdue()) {
+                is_stopping = true;
+                primary.request::<VerifyStopped>(Request::VerifyStop {})?;
+            }
+            Ok(())
+        })?;
+        if is_stopping && self.is_overdue() {
+            let timeout = humantime::format_duration(self.args.timeout);
+            return Err(Failure::new(
+                FailureKind::TimedOut,
+                format!("{} is not verified", self.subject.name),
+                format!("it did not complete within {timeout}"),
+                "use a longer --timeout",
+            ));
+        }
+        name_nodes(&mut status, &self.subject, on);
+        Ok(status)
+    }
+
+    fn is_overdue(&self) -> bool {
+        self.started.elapsed() > self.args.timeout
+    }
+
+    /// Requests a swap from the node that was the primary, which refuses if it no longer is.
+    fn request_swap(&self, dry_run: bool) -> Outcome {
+        let request = api::Request::Swap(api::Order {
+            module: self.subject.name.clone(),
+            node: self.subject.node(Side::Primary).map(str::to_owned),
+            dry_run,
+            ..api::Order::default()
+        });
+        node::ask::<Ordered>(self.global, &request, node::ANSWER).map(drop)
+    }
+
+    /// Makes the source the primary and waits until the pair is in sync.
+    fn swap(&self) -> Outcome {
+        let (name, source) = (&self.subject.name, self.subject.source(Side::Secondary));
+        let fail = |kind, cause: &str| {
+            let what = format!("cannot repair {name} from {source}");
+            let hint = format!("see `understudy status {name}`, then run this command again");
+            Err(Failure::new(kind, what, cause, hint))
+        };
+        if self.interrupted.load(SeqCst) {
+            return fail(FailureKind::Failed, "interrupted before the swap");
+        }
+        self.print(&format!("swapping, so that {source} becomes the primary\n"));
+        self.request_swap(false)?;
+        let deadline = Instant::now() + SWAP_TIMEOUT;
+        let mut has_led = false;
+        loop {
+            // The daemon may be restarted meanwhile; the swap continues.
+            let module = node::module(self.global, name).ok();
+            match module.as_ref().and_then(ModuleStatus::leader) {
+                Some(leader) if leader.node != source && has_led => {
+                    let cause = "the module returned to the previous primary, because of \
+                                 `failback` or because the application failed";
+                    return fail(FailureKind::Failed, cause);
+                }
+                Some(leader) if leader.node != source => {}
+                Some(leader) if leader.state == "PRIM" => return Ok(()),
+                Some(_) => has_led = true,
+                None => {}
+            }
+            if self.interrupted.load(SeqCst) {
+                return fail(FailureKind::Failed, "interrupted during the swap");
+            }
+            if self.is_overdue() || Instant::now() > deadline {
+                return fail(FailureKind::TimedOut, "the swap did not complete in time");
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn print(&self, text: &str) {
+        if !self.global.json {
+            output::text(text);
+        }
+    }
+
+    fn print_json(&self, status: &VerifyStatus) {
+        if !self.global.json {
+            return;
+        }
+        let mut value = json!(status);
+        value["name"] = json!(self.subject.name);
+        value["dry_run"] = json!(self.args.dry_run);
+        value["source"] = json!(self.args.repair.then(|| self.subject.source(self.source)));
+        value["swap"] = json!(self.source == Side::Secondary && status.difference_count > 0);
+        if status.difference_count > 0 {
+            value["correct_copy"] = json!("unknown");
+            let outcome = messages::outcome(&self.subject, self.source, status);
+            value["hint"] = json!(outcome.err().map(|failure| failure.cure));
+        }
+        output::object(&value);
+    }
+}
+
+/// Combines the comparison before a swap with the repair after it. The resync in between may have
+/// repaired some of the differences already, so the first list is the complete one.
+fn merge(mut before: VerifyStatus, after: VerifyStatus) -> VerifyStatus {
+    before.conflict_copies.extend(after.conflict_copies);
+    let is_done = after.phase == VerifyPhase::Done;
+    VerifyStatus {
+        phase: after.phase,
+        reason: after.reason,
+        reason_code: after.reason_code,
+        repair: true,
+        left_count: is_done.then_some(after.left_count.unwrap_or(0)),
+        seconds: before.seconds + after.seconds,
+        ..before
+    }
+}

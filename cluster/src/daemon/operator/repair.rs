@@ -1,0 +1,116 @@
+//! Coordinates a repair across the directories of a module.
+//!
+//! The repair of one directory restarts the sessions of all of them. That would interrupt the other
+//! comparisons, and the resyncs could overwrite recently written regions that have not been
+//! preserved yet. Each engine therefore waits after preserving until all of them are ready.
+
+use fsrepl::node::api::{Confirmed, Request, VerifyPhase, VerifyStatus};
+use fsrepl::node::control;
+use fsrepl::report::{Failure, FailureKind};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The engines that take part in a repair. Dropping it stops those that have not been released.
+pub struct Repair {
+    run: PathBuf,
+    engines: Vec<String>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Step {
+    Wait,
+    Release,
+    Abort,
+}
+
+fn next_step(phases: &[VerifyPhase]) -> Step {
+    use VerifyPhase::{Comparing, Failed, Preserving, Stopped};
+    if phases.iter().any(|phase| matches!(phase, Failed | Stopped)) {
+        Step::Abort
+    } else if phases
+        .iter()
+        .any(|phase| matches!(phase, Comparing | Preserving))
+    {
+        Step::Wait
+    } else {
+        Step::Release
+    }
+}
+
+impl Repair {
+    /// Creates a repair for engines whose control sockets are in `run`.
+    pub fn new(run: &Path) -> Repair {
+        Repair {
+            run: run.to_owned(),
+            engines: Vec::new(),
+        }
+    }
+
+    /// Adds an engine that has started its verify.
+    pub fn add(&mut self, engine: &str) {
+        self.engines.push(engine.to_owned());
+    }
+
+    /// Starts the thread that releases the engines once all of them are ready.
+    pub fn coordinate(self) -> Result<(), Failure> {
+        std::thread::Builder::new()
+            .name("repair".into())
+            .spawn(move || self.release_when_ready())
+            .map(drop)
+            .map_err(|err| {
+                let (what, cause) = ("cannot start the repair", err.to_string());
+                Failure::new(FailureKind::Failed, what, cause, "try again")
+            })
+    }
+
+    /// The loop is bounded because every phase of an engine's verify is.
+    fn release_when_ready(mut self) {
+        loop {
+            let phases: Vec<_> = self.engines.iter().map(|name| self.phase(name)).collect();
+            match next_step(&phases) {
+                Step::Wait => std::thread::sleep(POLL_INTERVAL),
+                Step::Release => return self.finish(&Request::VerifyRelease {}),
+                Step::Abort => return,
+            }
+        }
+    }
+
+    fn phase(&self, engine: &str) -> VerifyPhase {
+        control::call(&self.run, engine, &Request::VerifyLook {}, REQUEST_TIMEOUT)
+            .map_or(VerifyPhase::Failed, |status: VerifyStatus| status.phase)
+    }
+
+    /// Sends `request` to every engine, unless a final request has been sent already.
+    fn finish(&mut self, request: &Request) {
+        for engine in std::mem::take(&mut self.engines) {
+            let response: Result<Confirmed, _> =
+                control::call(&self.run, &engine, request, REQUEST_TIMEOUT);
+            if let Err(err) = response {
+                tracing::warn!(engine, %err, "failed to release or stop a repair");
+            }
+        }
+    }
+}
+
+impl Drop for Repair {
+    fn drop(&mut self) {
+        self.finish(&Request::VerifyStop {});
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use VerifyPhase::{Comparing, Done, Failed, Preserved, Preserving};
+
+    #[test]
+    fn no_directory_is_repaired_before_all_are_preserved() {
+        assert_eq!(next_step(&[Preserved, Comparing]), Step::Wait);
+        assert_eq!(next_step(&[Preserved, Preserving]), Step::Wait);
+        assert_eq!(next_step(&[Preserved, Done]), Step::Release);
+        assert_eq!(next_step(&[Preserved, Failed]), Step::Abort);
+    }
+}
