@@ -87,3 +87,16 @@ fn run(program: &str, words: impl IntoIterator<Item = std::ffi::OsString>) {
         "{program} failed: were the packages of tests/setup installed?"
     );
 }
+
+/// Inverts three bytes at `offset` and restores the modification time, as a failing disk would.
+/// Returns the resulting content.
+pub fn rot(path: &Path, offset: usize) -> Vec<u8> {
+    let file = fs::File::options().write(true).open(path).expect("open");
+    let time = file.metadata().and_then(|meta| meta.modified());
+    let mut content = fs::read(path).expect("read");
+    let damaged = &mut content[offset..offset + 3];
+    damaged.iter_mut().for_each(|byte| *byte = !*byte);
+    file.write_all_at(damaged, offset as u64).expect("write");
+    file.set_modified(time.expect("stat")).expect("set mtime");
+    content
+}

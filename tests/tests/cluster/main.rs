@@ -33,6 +33,7 @@ mod one_network_cut;
 mod paused;
 mod put_back;
 mod refused_once;
+mod repair;
 mod samba;
 mod scripted_address;
 mod secondary_killed;

@@ -44,6 +44,7 @@ mod primary_fails;
 mod put_back;
 mod receiver_read_only;
 mod released;
+mod repair;
 mod restart_orders;
 mod resync_holes;
 mod resync_live;

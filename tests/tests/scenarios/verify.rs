@@ -24,7 +24,7 @@ const SHAPE: Shape = Shape {
 const THREADS: usize = 3;
 
 /// Runs it and gives its exit code and what it said.
-fn verify(host: &Host, words: &[&str]) -> (Option<i32>, Value) {
+pub(super) fn verify(host: &Host, words: &[&str]) -> (Option<i32>, Value) {
     let output = command(host)
         .args(["verify", "pair", "--json"])
         .args(words)
@@ -36,7 +36,7 @@ fn verify(host: &Host, words: &[&str]) -> (Option<i32>, Value) {
 }
 
 /// What was found, as `kind path`, sorted.
-fn found(said: &Value) -> Vec<String> {
+pub(super) fn found(said: &Value) -> Vec<String> {
     let word = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let listed = said["differences"]
         .as_array()

@@ -1,0 +1,390 @@
+//! A repair or a full resync never destroys the version that it overwrites.
+
+use crate::LIMIT;
+use crate::verify::{found, verify};
+use serde_json::Value;
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use tests::cluster::node::fill;
+use tests::engine::{PATIENCE, Start, command, wait_for};
+use tests::files::{copy_tree, pattern, rot};
+use tests::hosts::Host;
+use tests::lab::{Lab, scenario};
+use tests::pair::{PORT, Pair};
+use tests::tree::{Ignore, differences};
+
+const SIZE: usize = 200_000;
+
+/// Returns the backing directory of `dir`, below the mount that its engine has put over it.
+fn backing(host: &Host, dir: &Path) -> PathBuf {
+    let alias = host.dir.join("backing");
+    let parent = dir.parent().expect("it has a parent");
+    if !host.view(&alias).exists() {
+        host.run([Path::new("mkdir"), &alias]);
+        host.run([Path::new("mount"), Path::new("--bind"), parent, &alias]);
+    }
+    host.view(&alias.join(dir.file_name().expect("it has a name")))
+}
+
+/// Returns the exit code and the combined output of a command.
+fn run(host: &Host, arguments: &[&str]) -> (Option<i32>, String) {
+    let output = command(host).args(arguments).output().expect("run it");
+    let text = [output.stdout, output.stderr].concat();
+    (output.status.code(), String::from_utf8_lossy(&text).into())
+}
+
+/// Returns the trees that `understudy kept` lists on `host`, oldest first.
+fn conflict_copies(host: &Host, dir: &Path) -> Vec<PathBuf> {
+    let (_, text) = run(host, &["kept", "pair", "--json"]);
+    let listed: Value = serde_json::from_str(&text).unwrap_or_else(|_| panic!("{text}"));
+    let kept = backing(host, dir).join(".understudy/kept");
+    let tree = |copy: &Value| kept.join(copy["id"].as_str().expect("an ID")).join("tree");
+    listed["kept"]
+        .as_array()
+        .expect("a list")
+        .iter()
+        .map(tree)
+        .collect()
+}
+
+fn only_conflict_copy(host: &Host, dir: &Path) -> PathBuf {
+    let mut copies = conflict_copies(host, dir);
+    assert_eq!(copies.len(), 1, "{copies:?}");
+    copies.remove(0)
+}
+
+#[track_caller]
+fn assert_content(path: &Path, expected: &[u8]) {
+    let content = fs::read(path).unwrap_or_else(|err| panic!("{}: {err}", path.display()));
+    assert!(content == expected, "{} has other content", path.display());
+}
+
+#[track_caller]
+fn assert_repaired((code, result): (Option<i32>, Value)) {
+    let left = result["left_count"].as_u64();
+    assert_eq!((code, left), (Some(5), Some(0)), "{result}");
+}
+
+/// Creates `names` on the primary and starts the pair. Returns once the activity log is empty, so
+/// that an ordinary resync compares none of the files.
+fn start_with_files(pair: &mut Pair, names: &[&str], receive: impl Fn(Start) -> Start) {
+    for name in names {
+        let path = pair.a.view(&pair.dir_a).join(name);
+        fs::create_dir_all(path.parent().expect("a parent")).expect("mkdir");
+        fs::write(path, pattern(SIZE)).expect("write");
+    }
+    pair.secondary = Some(receive(pair.receive()).spawn());
+    pair.secondary().wait_ready();
+    pair.primary = Some(
+        pair.mount()
+            .env("UNDERSTUDY_TEST_CHECKPOINT", "300ms")
+            .spawn(),
+    );
+    pair.primary().wait_ready();
+    pair.wait_in_sync();
+    wait_for(PATIENCE, || {
+        let (_, text) = run(&pair.a, &["resync", "pair", "--estimate", "--json"]);
+        let estimate: Value = serde_json::from_str(&text).ok()?;
+        (estimate["marks"] == 0 && estimate["files"] == 0).then_some(())
+    })
+    .expect("the activity log becomes empty");
+}
+
+fn pair_with_files(lab: &Arc<Lab>, names: &[&str]) -> Pair {
+    let mut pair = Pair::prepare(lab);
+    start_with_files(&mut pair, names, |receive| receive);
+    pair
+}
+
+/// Both nodes are damaged, in different files. Follows the manual's procedure for that case.
+#[test]
+fn repair_from_the_damaged_primary_keeps_the_good_version() {
+    scenario("repair-rot", LIMIT, |lab| {
+        let pair = pair_with_files(lab, &["d/one", "d/two", "d/equal"]);
+        let (on_a, on_b) = (backing(&pair.a, &pair.dir_a), backing(&pair.b, &pair.dir_b));
+        let rotten_one = rot(&on_a.join("d/one"), 70_000);
+        let rotten_two = rot(&on_b.join("d/two"), 9);
+
+        let (code, text) = run(&pair.a, &["verify", "pair"]);
+        assert_eq!(code, Some(5), "{text}");
+        for expected in [
+            "cannot determine which copy",
+            "--preserve",
+            "--source secondary",
+        ] {
+            assert!(text.contains(expected), "{text}");
+        }
+        let (_, status) = run(&pair.a, &["status", "pair"]);
+        assert!(status.contains("either copy may be"), "{status}");
+
+        let (code, result) = verify(&pair.a, &["--repair", "--dry-run"]);
+        assert_eq!(code, Some(5), "{result}");
+        assert_eq!(result["correct_copy"], "unknown");
+        assert_eq!(result["source"], "primary");
+        assert!(conflict_copies(&pair.b, &pair.dir_b).is_empty());
+        assert_content(&on_b.join("d/one"), &pattern(SIZE));
+
+        let (code, text) = run(&pair.a, &["verify", "pair", "--repair"]);
+        assert_eq!(code, Some(5), "{text}");
+        assert!(
+            text.contains("source of the repair is the primary"),
+            "{text}"
+        );
+        assert_content(&on_b.join("d/one"), &rotten_one);
+        let copy = only_conflict_copy(&pair.b, &pair.dir_b);
+        assert_content(&copy.join("d/one"), &pattern(SIZE));
+        assert_content(&copy.join("d/two"), &rotten_two);
+        assert!(!copy.join("d/equal").exists());
+
+        let id = copy.parent().and_then(Path::file_name).expect("an ID");
+        let exported = pair.b.dir.join("exported");
+        let (id, to) = (id.to_string_lossy(), exported.to_string_lossy());
+        let (code, text) = run(&pair.b, &["kept", "pair", "export", &id, &to]);
+        assert_eq!(code, Some(0), "{text}");
+        let good = pair.b.view(&exported).join("d/one");
+        fs::copy(good, pair.mounted().join("d/one")).expect("copy it back");
+        assert_content(&on_b.join("d/one"), &pattern(SIZE));
+        assert_content(&on_b.join("d/two"), &pattern(SIZE));
+        pair.wait_in_sync();
+        pair.finish();
+    });
+}
+
+/// Everything in the secondary's directory `d` differs, so the conflict copy must equal it.
+fn every_kind_of_difference_is_preserved(name: &'static str, arguments: &'static [&'static str]) {
+    scenario(name, LIMIT, move |lab| {
+        let names = ["d/content", "d/attrs", "d/type", "d/deleted", "d/rewritten"];
+        let pair = pair_with_files(lab, &names);
+        symlink("content", pair.mounted().join("d/link")).expect("symlink");
+        pair.sync();
+        let on_a = backing(&pair.a, &pair.dir_a).join("d");
+        let on_b = backing(&pair.b, &pair.dir_b).join("d");
+
+        rot(&on_a.join("content"), 100);
+        fs::remove_file(on_a.join("deleted")).expect("remove");
+        fs::write(on_a.join("new"), "replaced on the primary").expect("write");
+        fs::rename(on_a.join("new"), on_a.join("rewritten")).expect("rename");
+        fs::write(on_a.join("planted"), "on the primary").expect("write");
+        fs::write(on_b.join("planted"), "on the secondary").expect("write");
+        let attrs = on_b.join("attrs");
+        std::os::unix::fs::chown(&attrs, Some(12), Some(34)).expect("chown");
+        fs::set_permissions(&attrs, PermissionsExt::from_mode(0o4751)).expect("chmod");
+        let flags = rustix::fs::XattrFlags::empty();
+        rustix::fs::setxattr(&attrs, "user.colour", b"blue", flags).expect("setxattr");
+        fs::remove_file(on_b.join("type")).expect("remove");
+        fs::create_dir_all(on_b.join("type/inner")).expect("mkdir");
+        fs::write(on_b.join("type/inner/file"), "only here").expect("write");
+        symlink("elsewhere", on_b.join("new")).expect("symlink");
+        fs::rename(on_b.join("new"), on_b.join("link")).expect("rename");
+        let (fifo, mode) = (rustix::fs::FileType::Fifo, rustix::fs::Mode::RUSR);
+        rustix::fs::mknodat(rustix::fs::CWD, on_b.join("fifo"), fifo, mode, 0).expect("mkfifo");
+        let before = lab.dir.join("before");
+        copy_tree(&on_b, &before);
+
+        let (code, text) = run(&pair.a, arguments);
+        let expected = if arguments[0] == "verify" { 5 } else { 0 };
+        assert_eq!(code, Some(expected), "{text}");
+        assert!(text.contains("was saved as conflict copy"), "{text}");
+        let copy = only_conflict_copy(&pair.b, &pair.dir_b).join("d");
+        let lost = differences(&before, &copy, &Ignore::default());
+        assert!(lost.is_empty(), "not preserved:\n{}", lost.join("\n"));
+        pair.wait_in_sync();
+        pair.sync();
+        let left = differences(&on_a, &on_b, &Ignore::default());
+        assert!(left.is_empty(), "not repaired:\n{}", left.join("\n"));
+
+        // Equal copies produce no further conflict copy.
+        let (code, text) = run(&pair.a, arguments);
+        assert_eq!(code, Some(0), "{text}");
+        only_conflict_copy(&pair.b, &pair.dir_b);
+    });
+}
+
+#[test]
+fn repair_preserves_every_kind_of_difference() {
+    every_kind_of_difference_is_preserved("repair-kinds", &["verify", "pair", "--repair"]);
+}
+
+#[test]
+fn full_resync_preserves_every_kind_of_difference() {
+    every_kind_of_difference_is_preserved("repair-full", &["resync", "pair", "--full"]);
+}
+
+#[test]
+fn full_resync_of_an_outdated_secondary_preserves_only_unexplained_differences() {
+    scenario("repair-outdated", LIMIT, |lab| {
+        let mut pair = pair_with_files(lab, &["rotten", "written"]);
+        pair.lose_secondary();
+        fs::write(pair.mounted().join("written"), "newer").expect("write");
+        let rotten = rot(&backing(&pair.a, &pair.dir_a).join("rotten"), 5);
+        let (code, text) = run(&pair.a, &["resync", "pair", "--full", "--no-wait"]);
+        assert_eq!(code, Some(0), "{text}");
+        pair.secondary_returns();
+        wait_for(PATIENCE, || {
+            (fs::read(pair.replica().join("rotten")).ok()? == rotten).then_some(())
+        })
+        .expect("the full resync runs");
+        let copy = only_conflict_copy(&pair.b, &pair.dir_b);
+        assert_content(&copy.join("rotten"), &pattern(SIZE));
+        assert!(!copy.join("written").exists());
+    });
+}
+
+#[test]
+fn repair_preserves_a_file_that_the_application_keeps_writing() {
+    scenario("repair-busy", LIMIT, |lab| {
+        let pair = pair_with_files(lab, &["busy"]);
+        rot(&backing(&pair.a, &pair.dir_a).join("busy"), 150_000);
+        let path = pair.mounted().join("busy");
+        let file = File::options().write(true).open(&path).expect("open");
+        let stop = AtomicBool::new(false);
+        let (result, last) = std::thread::scope(|scope| {
+            let writer = scope.spawn(|| {
+                let mut count = 0_u64;
+                while !stop.load(SeqCst) {
+                    count += 1;
+                    file.write_all_at(&count.to_le_bytes(), 0).expect("write");
+                }
+                count
+            });
+            let result = verify(&pair.a, &["--repair"]);
+            stop.store(true, SeqCst);
+            (result, writer.join().expect("every write succeeds"))
+        });
+        drop(file);
+        assert_repaired(result);
+        let copy = only_conflict_copy(&pair.b, &pair.dir_b);
+        let saved = fs::read(copy.join("busy")).expect("read");
+        assert!(saved[8..] == pattern(SIZE)[8..]);
+        let replica = fs::read(pair.replica().join("busy")).expect("read");
+        assert_eq!(replica[..8], last.to_le_bytes());
+        pair.wait_in_sync();
+        pair.finish();
+    });
+}
+
+#[test]
+fn repair_without_free_space_overwrites_nothing() {
+    scenario("repair-enospc", LIMIT, |lab| {
+        let (a, b) = (lab.host("a"), lab.host("b"));
+        let (dir_a, disk) = (a.dir.join("data"), b.small_disk("disk", "ext4", 96));
+        let mut pair = Pair::on(lab, a, b, dir_a, disk.join("data"));
+        start_with_files(&mut pair, &["file"], |receive| receive);
+        let rotten = rot(&backing(&pair.a, &pair.dir_a).join("file"), 0);
+
+        // Any other error of the file system has the same effect.
+        let kept = pair.b.dir.join("backing/data/.understudy/kept");
+        backing(&pair.b, &pair.dir_b);
+        pair.b.run([Path::new("chattr"), Path::new("+i"), &kept]);
+        let (code, result) = verify(&pair.a, &["--repair"]);
+        assert_eq!(code, Some(1), "{result}");
+        assert_eq!(result["reason_code"], "preserve_failed", "{result}");
+        pair.b.run([Path::new("chattr"), Path::new("-i"), &kept]);
+
+        let disk = pair.b.view(&disk);
+        fill(&disk);
+        // Leave enough for replication, but less than twice the size of the file.
+        let filler = File::options().write(true).open(disk.join("filler"));
+        let filler = filler.expect("open the filler");
+        let size = filler.metadata().expect("stat").size();
+        filler.set_len(size - SIZE as u64).expect("truncate");
+
+        let (code, result) = verify(&pair.a, &["--repair"]);
+        assert_eq!(code, Some(1), "{result}");
+        assert_eq!(result["reason_code"], "preserve_no_space", "{result}");
+        let (code, text) = run(&pair.a, &["resync", "pair", "--full"]);
+        assert_eq!(code, Some(1), "{text}");
+        for expected in ["nothing was overwritten", "free space", "--no-preserve"] {
+            assert!(text.contains(expected), "{text}");
+        }
+        // The next session does not carry out the refused repair either.
+        assert_eq!(run(&pair.a, &["resync", "pair"]).0, Some(0));
+        assert_content(&pair.replica().join("file"), &pattern(SIZE));
+        let kept = backing(&pair.b, &pair.dir_b).join(".understudy/kept");
+        assert_eq!(fs::read_dir(kept).expect("list").count(), 0);
+
+        assert_repaired(verify(&pair.a, &["--repair", "--no-preserve"]));
+        assert_content(&pair.replica().join("file"), &rotten);
+        assert!(conflict_copies(&pair.b, &pair.dir_b).is_empty());
+    });
+}
+
+#[test]
+fn repair_overwrites_nothing_if_the_secondary_crashes_while_preserving() {
+    scenario("repair-crash", LIMIT, |lab| {
+        let mut pair = Pair::prepare(lab);
+        start_with_files(&mut pair, &["one", "two"], |receive| {
+            receive.env("UNDERSTUDY_TEST_FAIL", "preserve-object:1")
+        });
+        let on_a = backing(&pair.a, &pair.dir_a);
+        rot(&on_a.join("one"), 1);
+        rot(&on_a.join("two"), 2);
+
+        let (code, result) = verify(&pair.a, &["--repair"]);
+        assert_eq!(code, Some(1), "{result}");
+        assert_eq!(result["reason_code"], "preserve_interrupted", "{result}");
+        pair.secondary.take().expect("it ran").wait_exit(PATIENCE);
+        pair.secondary_returns();
+        assert!(conflict_copies(&pair.b, &pair.dir_b).is_empty());
+        for name in ["one", "two"] {
+            assert_content(&pair.replica().join(name), &pattern(SIZE));
+        }
+
+        assert_repaired(verify(&pair.a, &["--repair"]));
+        let copy = only_conflict_copy(&pair.b, &pair.dir_b);
+        for name in ["one", "two"] {
+            assert_content(&copy.join(name), &pattern(SIZE));
+        }
+    });
+}
+
+/// Follows the steps that `--source secondary` prints.
+#[test]
+fn repair_from_the_secondary_of_a_stand_alone_pair() {
+    scenario("repair-by-hand", LIMIT, |lab| {
+        let mut pair = pair_with_files(lab, &["file"]);
+        let on_a = backing(&pair.a, &pair.dir_a);
+        let rotten = rot(&on_a.join("file"), 70_000);
+        let (code, text) = run(
+            &pair.a,
+            &["verify", "pair", "--repair", "--source", "secondary"],
+        );
+        assert_eq!(code, Some(3), "{text}");
+        assert!(text.contains("verify pair --preserve"), "{text}");
+
+        let (code, result) = verify(&pair.a, &["--preserve"]);
+        assert_eq!(
+            (code, found(&result)),
+            (Some(5), vec!["content /file".to_owned()])
+        );
+        assert_content(
+            &only_conflict_copy(&pair.a, &pair.dir_a).join("file"),
+            &rotten,
+        );
+        assert_content(
+            &only_conflict_copy(&pair.b, &pair.dir_b).join("file"),
+            &pattern(SIZE),
+        );
+        pair.primary.take().expect("it runs").stop();
+        pair.secondary.take().expect("it runs").stop();
+
+        let address = pair.link.first_socket(PORT).to_string();
+        let start = |host, verb, dir, option| {
+            let engine = Start::new(host, verb, dir)
+                .args([option, address.as_str(), "--name", "pair"])
+                .args([Path::new("--key"), &pair.key])
+                .spawn();
+            engine.wait_ready();
+            engine
+        };
+        let _secondary = start(&pair.a, "receive", &pair.dir_a, "--listen");
+        let primary = start(&pair.b, "mount", &pair.dir_b, "--to");
+        primary.wait_state("PRIM", "uptodate");
+        assert_repaired(verify(&pair.b, &["--repair"]));
+        assert_content(&on_a.join("file"), &pattern(SIZE));
+        assert_content(&pair.b.view(&pair.dir_b).join("file"), &pattern(SIZE));
+    });
+}
