@@ -42,30 +42,6 @@ pub fn point(name: &str) {
     }
 }
 
-/// A [`point`] at which a system call can also fail. With `UNDERSTUDY_TEST_ERROR=NAME:COUNT:ERROR`,
-/// where ERROR is `ENOSPC` or `EIO`, the COUNTth call for this name returns that error.
-pub fn io_point(name: &str) -> Result<(), Errno> {
-    point(name);
-    static FAULT: OnceLock<Option<(String, AtomicU64, Errno)>> = OnceLock::new();
-    let fault = FAULT.get_or_init(|| {
-        let text = asked("UNDERSTUDY_TEST_ERROR")?;
-        let (name, rest) = text.split_once(':')?;
-        let (count, err) = match rest.split_once(':')? {
-            (count, "ENOSPC") => (count, Errno::NOSPC),
-            (count, "EIO") => (count, Errno::IO),
-            _ => return None,
-        };
-        Some((name.to_owned(), AtomicU64::new(count.parse().ok()?), err))
-    });
-    match fault {
-        Some((wanted, remaining, err)) if wanted == name && remaining.fetch_sub(1, SeqCst) == 1 => {
-            tracing::warn!(name, %err, "a test injects an I/O error");
-            Err(*err)
-        }
-        _ => Ok(()),
-    }
-}
-
 /// Marks a step that changes or flushes the disk. Call it directly before the system call, and
 /// handle its error like that call's.
 ///

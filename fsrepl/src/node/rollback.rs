@@ -2,7 +2,7 @@
 
 use super::consistency::{self, FlushRecord, SnapshotPlan};
 use super::offline::Offline;
-use crate::faults::io_point;
+use crate::faults::step;
 use crate::id::ObjectId;
 use crate::identity::{Identity, boot_id, hidden_directory};
 use crate::kept::consistent::{self, Consistency, Keep, Restored, Stage, UndoHeader};
@@ -226,7 +226,7 @@ pub(super) fn put_back(
     };
     FlushRecord::new(identity, consistency)
         .store(hidden)
-        .and_then(|()| Ok(io_point("rollback-record")?))
+        .and_then(|()| Ok(step("rollback-record")?))
         .map_err(failed)?;
     store(&|identity| identity.put_back(done.follows))?;
     tracing::warn!(

@@ -34,11 +34,12 @@ impl Fault {
 
     /// Injects this fault at `point`, given as `NAME:COUNT`.
     fn inject(self, start: Start, point: &str) -> Start {
-        match self {
-            Fault::Crash => start.env(FAIL, point),
-            Fault::NoSpace => start.env("UNDERSTUDY_TEST_ERROR", &format!("{point}:ENOSPC")),
-            Fault::Io => start.env("UNDERSTUDY_TEST_ERROR", &format!("{point}:EIO")),
-        }
+        let fault = match self {
+            Fault::Crash => "crash",
+            Fault::NoSpace => "enospc",
+            Fault::Io => "eio",
+        };
+        start.env("UNDERSTUDY_TEST_STEP", &format!("{point}:{fault}"))
     }
 }
 
@@ -195,7 +196,7 @@ impl Rig {
     fn injected(&self) -> usize {
         let log = self.pair.secondary().stderr();
         let is_fault = |line: &&str| {
-            line.contains("a test injects") || line.contains("a test lets something end here")
+            line.contains("test fault:") || line.contains("a test lets something end here")
         };
         log.lines()
             .filter(is_fault)

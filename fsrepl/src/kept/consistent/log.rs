@@ -4,7 +4,7 @@
 //! What was flushed is believed by the digests of the records' heads; what came after the last word about a flush may
 //! be torn and is believed only as a whole. Payloads are checked before anything is put back.
 
-use crate::faults::io_point;
+use crate::faults::step;
 use crate::limits::{CONSISTENT_BODY, CONSISTENT_TORN};
 use crate::op::{self, Bytes};
 use crate::sys::Handle;
@@ -309,7 +309,7 @@ impl UndoLog {
         bytes.extend_from_slice(&self.payload_digest(self.end, payload));
         bytes.extend_from_slice(&body);
         bytes.extend_from_slice(payload);
-        io_point("snapshot-append")?;
+        step("snapshot-append")?;
         self.file.write_all_at(&bytes, self.end)?;
         self.end += bytes.len() as u64;
         self.pending = true;
@@ -332,7 +332,7 @@ impl UndoLog {
     /// What was added is on the disk when this returns.
     pub fn flush(&mut self) -> io::Result<()> {
         if self.pending {
-            io_point("snapshot-flush")?;
+            step("snapshot-flush")?;
             self.file.sync_data()?;
             (self.pending, self.flushed) = (false, true);
         }

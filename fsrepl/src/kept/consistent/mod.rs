@@ -19,7 +19,7 @@ pub use log::{Consistency, Stage, UndoHeader};
 pub use rollback::{Restored, put_back};
 
 use super::copy;
-use crate::faults::io_point;
+use crate::faults::step;
 use crate::id::IdSet;
 use crate::limits::{CONSISTENT_AHEAD, KEPT_SHARE};
 use crate::objects::Kind;
@@ -167,7 +167,7 @@ pub fn usual_budget(root: impl AsFd) -> Sys<u64> {
 pub fn prepare(hidden: &OwnedFd, header: UndoHeader) -> io::Result<()> {
     discard(hidden)?;
     let home = directory(hidden, CONSISTENT)?;
-    io_point("snapshot-create")?;
+    step("snapshot-create")?;
     UndoLog::create(&home, header)?;
     rustix::fs::fsync(&home)?;
     Ok(rustix::fs::fsync(hidden)?)
@@ -187,9 +187,9 @@ pub fn discard(hidden: &OwnedFd) -> io::Result<()> {
         return Ok(());
     }
     tidy(hidden)?;
-    io_point("snapshot-discard")?;
+    step("snapshot-discard")?;
     rustix::fs::renameat(hidden, CONSISTENT, hidden, DROPPED)?;
-    io_point("snapshot-discarded")?;
+    step("snapshot-discarded")?;
     Ok(rustix::fs::fsync(hidden)?)
 }
 
@@ -308,7 +308,7 @@ impl Keep {
         let (gone, clones) = (directory(&home, GONE)?, directory(&home, CLONES)?);
         if is_new {
             ready()?;
-            io_point("snapshot-activate")?;
+            step("snapshot-activate")?;
             log.set_stage_after_flush(Stage::Keeping, boot)?;
         }
         let numbered = |name: &CString| name.to_str().ok()?.parse::<u64>().ok();
@@ -354,7 +354,7 @@ impl Keep {
             return Ok(());
         }
         inner.abandoning = Some(why.to_owned());
-        let noted = io_point("snapshot-abandon")
+        let noted = step("snapshot-abandon")
             .map_err(io::Error::from)
             .and_then(|()| inner.log.set_stage(Stage::GivenUp(why.to_owned())));
         if let Err(err) = noted {

@@ -10,7 +10,7 @@
 use super::log::{Attributes, Object, UndoLog, UndoRecord};
 use super::{ASIDE, CLONES, Consistency, GONE, Stage, directory, home};
 use crate::apply::{own, read_xattrs};
-use crate::faults::io_point;
+use crate::faults::step;
 use crate::id::Stamp;
 use crate::identity::boot_id;
 use crate::objects::flags::freely;
@@ -140,7 +140,7 @@ pub fn put_back(root: BorrowedFd<'_>, hidden: &OwnedFd) -> io::Result<Restored> 
     back.names(&wanted.names)?;
     back.content(&wanted, &log)?;
     back.attributes(&wanted.attributes)?;
-    io_point("rollback-flush")?;
+    step("rollback-flush")?;
     sys::syncfs(root)?;
     log.set_stage_after_flush(Stage::Prepared, &boot_id().unwrap_or_default())?;
     back.done.crash_consistent = log.header().consistency == Consistency::Crash;
@@ -209,7 +209,7 @@ impl Back<'_> {
                     if named.was.as_ref().is_some_and(|(was, _)| *was == there) {
                         continue;
                     }
-                    io_point("rollback-unlink")?;
+                    step("rollback-unlink")?;
                     self.set_aside(&dir, &named.name)?;
                     self.done.names += 1;
                 }
@@ -231,7 +231,7 @@ impl Back<'_> {
             })?;
         }
         for (named, was, directory) in missing {
-            io_point("rollback-link")?;
+            step("rollback-link")?;
             let dir = self.needed(&named.dir, libc::O_RDONLY | libc::O_DIRECTORY)?;
             if directory {
                 let it = self.needed(was, libc::O_RDONLY | libc::O_DIRECTORY)?;
@@ -314,7 +314,7 @@ impl Back<'_> {
             }
             rustix::fs::ftruncate(&file, attributes.size)?;
             for piece in pieces {
-                io_point("rollback-content")?;
+                step("rollback-content")?;
                 self.piece(&file, piece, log)?;
             }
         }
@@ -355,7 +355,7 @@ impl Back<'_> {
             let Some(fd) = self.plain(attributes)? else {
                 continue;
             };
-            io_point("rollback-attributes")?;
+            step("rollback-attributes")?;
             restore(fd.as_fd(), attributes)?;
             self.done.objects += 1;
         }
@@ -366,7 +366,7 @@ impl Back<'_> {
     fn clear(&self, hidden: &OwnedFd) -> Sys<()> {
         let never = AtomicBool::new(false);
         for (place, name) in [(self.home, GONE), (self.home, ASIDE), (hidden, PARKED)] {
-            io_point("rollback-clear")?;
+            step("rollback-clear")?;
             remove_tree(place, name, &never)?;
         }
         Ok(())

@@ -5,7 +5,7 @@
 use super::log::{Attributes, Object, UndoRecord};
 use super::{Inner, Keep, key};
 use crate::apply::read_xattrs;
-use crate::faults::io_point;
+use crate::faults::step;
 use crate::id::ObjectId;
 use crate::limits::{CONSISTENT_BATCH, CONSISTENT_BLOCK, CONSISTENT_RECORDS};
 use crate::objects::flags::freely;
@@ -214,7 +214,7 @@ impl Keep {
         let name = CString::new(inode.to_string()).map_err(|_| Errno::INVAL)?;
         let flags =
             OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        io_point("snapshot-clone")?;
+        step("snapshot-clone")?;
         let clone = openat(&self.clones, &*name, flags, Mode::RUSR | Mode::WUSR)?;
         match rustix::fs::ioctl_ficlone(&clone, file) {
             Ok(()) => {}
@@ -257,7 +257,7 @@ impl Saver for Keep {
             }
             inner.charge(stat.st_blocks as u64 * 512)?;
             let place = next_place(inner);
-            io_point("snapshot-move")?;
+            step("snapshot-move")?;
             match rustix::fs::linkat(dir, name, &self.gone, &*place, AtFlags::empty()) {
                 // It is immutable: it will not be removed either, but unlocked first, and this is asked again.
                 Err(Errno::PERM) => Ok(()),
@@ -288,7 +288,7 @@ impl Saver for Keep {
             // This rename is the change itself, so its record must be durable first.
             inner.log.flush()?;
             let place = next_place(inner);
-            io_point("snapshot-move")?;
+            step("snapshot-move")?;
             match rustix::fs::renameat(dir, name, &self.gone, &*place) {
                 Err(why @ (Errno::PERM | Errno::BUSY)) => moved = Err(why),
                 other => {
@@ -319,7 +319,7 @@ impl Saver for Keep {
             let it = open_plain(dir, name)?;
             let place = next_place(inner);
             let fds: Vec<_> = it.iter().map(AsFd::as_fd).collect();
-            io_point("snapshot-move")?;
+            step("snapshot-move")?;
             match rustix::fs::renameat(dir, name, &self.gone, &*place) {
                 Err(Errno::PERM) => {
                     fds.iter()
