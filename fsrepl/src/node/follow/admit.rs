@@ -270,7 +270,10 @@ impl Follower {
         let Ok(live) = objects.live(crate::id::ObjectId::ROOT) else {
             return true;
         };
-        let names = read_directory(&live).unwrap_or_default();
+        // A directory that cannot be read must not be taken for an empty one.
+        let Ok(names) = read_directory(&live) else {
+            return true;
+        };
         use std::os::unix::ffi::OsStrExt;
         has_data(names.iter().map(|entry| entry.name.as_bytes()))
     }

@@ -122,7 +122,8 @@ impl Follower {
                 && (is_tracked || tree.whole)
         };
         if kept::list(&self.hidden)?.iter().any(is_done) {
-            return Ok(());
+            // The manifest is visible, but the flush of its directory may have failed.
+            return Ok(crate::sys::syncfs(&self.hidden)?);
         }
         let mut dirty = self.activity_log.dirty();
         if is_tracked && !kept::names_anything(objects, &dirty) {
