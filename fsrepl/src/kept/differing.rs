@@ -7,7 +7,7 @@
 //! The copy authorises a repair to overwrite the originals, so every error fails it.
 
 use super::copy::{self, CopyError};
-use super::{Budget, Keeping};
+use super::{Budget, Keeping, Provenance};
 use crate::apply::{HIDDEN, own, read_directory, read_xattrs};
 use crate::faults;
 use crate::id::ObjectId;
@@ -63,11 +63,15 @@ pub fn preserve(
         unplaced: 0,
     };
     let copied = copier.copy_selection(selection);
-    // The generation is nil because no history is given up. Session admission takes a copy with the
-    // local generation as evidence that this node's divergent changes have been preserved.
+    // The generation is nil because no history is given up.
+    let provenance = Provenance {
+        generation: Uuid::nil(),
+        session: None,
+        reason: REASON,
+    };
     let finished = copied.and_then(|()| {
         keeping
-            .finish(Uuid::nil(), REASON, Vec::new(), false)
+            .finish(provenance, Vec::new(), false)
             .map_err(|err| failure("flushing the conflict copy", errno(&err).into()))
     });
     match finished {

@@ -2,7 +2,7 @@
 
 use super::aside::{above, walk};
 use super::copy::{self, CopyError};
-use super::{Budget, Keeping, Manifest};
+use super::{Budget, Keeping, Manifest, Provenance};
 use crate::apply::{Exclude, HIDDEN};
 use crate::objects::{Kind, credentials};
 use rustix::fd::{AsFd, OwnedFd};
@@ -57,5 +57,10 @@ pub fn keep_selected(
         keeping.give_up()?;
         return copied.map(|()| None);
     }
-    keeping.finish(generation, reason, Vec::new(), whole)
+    let provenance = Provenance {
+        generation,
+        session: None,
+        reason,
+    };
+    keeping.finish(provenance, Vec::new(), whole)
 }

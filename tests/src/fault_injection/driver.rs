@@ -360,11 +360,17 @@ impl Driver {
     }
 
     fn compare_trees(&self) -> Option<Violation> {
+        // After a crash, a range of zeros can be allocated on one node and a hole on the other.
+        // Equal allocation is not among the guarantees.
+        let ignore = Ignore {
+            holes: true,
+            ..Ignore::default()
+        };
         let mut found = Vec::new();
         let are_equal = poll(COMPARISON_TIMEOUT, || {
             let pairs = self.rig.replicas(0).into_iter().zip(self.rig.replicas(1));
             found = pairs
-                .flat_map(|(a, b)| differences(&a, &b, &Ignore::default()))
+                .flat_map(|(a, b)| differences(&a, &b, &ignore))
                 .collect();
             if !found.is_empty() {
                 // Modification times reach the disks only with a flush.

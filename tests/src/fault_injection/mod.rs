@@ -18,7 +18,7 @@ pub mod check;
 pub mod client;
 pub mod driver;
 pub mod fault;
-mod loop_disk;
+pub mod loop_disk;
 pub mod record;
 pub mod rig;
 pub mod schedule;

@@ -4,7 +4,9 @@
 mod ack_async;
 mod application_killed;
 mod both_power_cut;
+mod cache_loss;
 mod check_fails;
+mod conflict_copy;
 mod console;
 mod containers;
 mod daemon_killed;

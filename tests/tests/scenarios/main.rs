@@ -4,6 +4,7 @@
 mod ack_async;
 mod ack_disk;
 mod ack_fsync;
+mod cache_loss;
 mod conflict_copies;
 mod content_alone;
 mod degrade_and_return;

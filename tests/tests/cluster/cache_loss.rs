@@ -1,0 +1,100 @@
+//! The primary's file system fails and is mounted again without a reboot. Its unflushed writes are
+//! gone, so the secondary must become the primary.
+
+use crate::LIMIT;
+use std::fs;
+use std::sync::Arc;
+use tests::cluster::MODULE;
+use tests::cluster::site::SOON;
+use tests::fault_injection::check::AckMode;
+use tests::fault_injection::fault::{DataDisk, Role, StopScope};
+use tests::fault_injection::rig::Rig;
+use tests::lab::{Lab, scenario};
+
+const FILES: usize = 50;
+const PRIMARY_DISK: DataDisk = DataDisk {
+    node: Role::Primary,
+    directory: 0,
+};
+
+/// Returns a pair with node 0 as the primary, and `FILES` files that neither node has flushed.
+fn with_unflushed_files(lab: &Arc<Lab>) -> Rig {
+    let rig = Rig::start(lab, AckMode::Memory, 1, true);
+    rig.site.wait_roles(0);
+    for n in 0..FILES {
+        let path = rig.site.nodes[0].seen().join(format!("file{n}"));
+        fs::write(path, n.to_string()).expect("write a file");
+    }
+    rig
+}
+
+fn assert_second_node_serves_all_files(rig: &Rig) {
+    rig.site.wait_roles(1);
+    for root in [rig.site.nodes[1].seen(), rig.replicas(0).remove(0)] {
+        for n in 0..FILES {
+            let path = root.join(format!("file{n}"));
+            let content = fs::read_to_string(&path).ok();
+            assert_eq!(content, Some(n.to_string()), "{}", path.display());
+        }
+    }
+}
+
+#[test]
+fn after_a_file_system_shutdown() {
+    scenario("c-cache-shutdown", LIMIT, |lab| {
+        let mut rig = with_unflushed_files(lab);
+        rig.shut_down_disk(PRIMARY_DISK).expect("a working disk");
+        while rig.has_failed_disks() {
+            rig.remount_failed_disks(0, StopScope::Cluster);
+        }
+        assert_second_node_serves_all_files(&rig);
+    });
+}
+
+/// The engine cannot record the failure, and the secondary is restarted cleanly in between.
+#[test]
+fn after_a_read_only_error_and_a_reboot_of_the_secondary() {
+    scenario("c-cache-read-only", LIMIT, |lab| {
+        let mut rig = with_unflushed_files(lab);
+        rig.make_read_only(PRIMARY_DISK).expect("a working disk");
+        rig.operate(0, &["stop", MODULE, "--no-wait"]);
+        for node in &rig.site.nodes {
+            node.wait_state("STOP", SOON);
+        }
+        rig.shut_down(1);
+        rig.boot(1);
+        while rig.has_failed_disks() {
+            rig.remount_failed_disks(0, StopScope::Node);
+        }
+        rig.operate(1, &["start", MODULE, "--no-wait"]);
+        assert_second_node_serves_all_files(&rig);
+    });
+}
+
+/// An operator starts the damaged copy while the intact one is away.
+#[test]
+fn an_overruled_secondary_keeps_the_lost_files_as_a_conflict_copy() {
+    scenario("c-cache-overruled", LIMIT, |lab| {
+        let mut rig = with_unflushed_files(lab);
+        rig.shut_down_disk(PRIMARY_DISK).expect("a working disk");
+        rig.operate(0, &["stop", MODULE, "--no-wait"]);
+        rig.site.nodes[1].wait_state("STOP", SOON);
+        rig.shut_down(1);
+        while rig.has_failed_disks() {
+            rig.remount_failed_disks(0, StopScope::Node);
+        }
+        let primary = &rig.site.nodes[0];
+        primary.wait("waiting for the intact copy", SOON, |shown| {
+            shown["reason_code"] == "power_cut"
+        });
+        primary.operate(["promote", MODULE, "--accept", "outdated"]);
+        rig.boot(1);
+        rig.operate(1, &["start", MODULE, "--no-wait"]);
+        rig.site.wait_roles(0);
+        let copy = rig.conflict_copies(1).pop().expect("a conflict copy");
+        for n in 0..FILES {
+            let content = fs::read_to_string(copy.join(format!("tree/file{n}"))).ok();
+            assert_eq!(content, Some(n.to_string()));
+        }
+    });
+}
