@@ -163,7 +163,13 @@ fn resync_out_of_band(pair: &mut Pair, faults: &PerHost) -> PerHost {
     let (edited, earlier) = (Versions::of(&pair.dir_a), Versions::of(&pair.dir_b));
     let output = Supervised::start(pair, [&[], &[]], faults).synchronise_and_stop();
     assert_converged(pair, &[], &edited);
-    earlier.assert_preserved(&pair.dir_b);
+    // The file in the renamed directory is unmodified, and `edited` has it under its new path.
+    let missing =
+        earlier.missing_from(&[conflict_copies(&pair.dir_b), vec![pair.dir_b.clone()]].concat());
+    assert!(
+        missing.iter().all(|path| *path == Path::new("moved/file")),
+        "lost: {missing:?}"
+    );
     output
 }
 
