@@ -167,8 +167,8 @@ impl Driver {
             rig,
             settled: Vec::new(),
         };
-        if let Err(violation) = driver.settle(None, driver.round) {
-            panic!("the first start failed: {violation:?}");
+        if let Err(reason) = driver.settle(None, driver.round) {
+            panic!("the first start failed: {reason}");
         }
         driver
     }
@@ -196,7 +196,7 @@ impl Driver {
         let result = recovered.and_then(|()| self.settle(Some(self.round), self.round + 1));
         let violations = match result {
             Ok(()) => self.check(&exposure),
-            Err(violation) => vec![violation],
+            Err(reason) => vec![Violation::NotRecovered(reason)],
         };
         self.statistics.rounds += 1;
         self.round += 1;
@@ -285,7 +285,7 @@ impl Driver {
         primary
     }
 
-    fn recover(&mut self) -> Result<(), Violation> {
+    fn recover(&mut self) -> Result<(), String> {
         poll(self.options.recovery_timeout, || self.try_recover())
             .map(drop)
             .ok_or_else(|| self.not_recovered("the pair is not in sync"))
@@ -294,7 +294,7 @@ impl Driver {
     /// Commits a last record of the `finished` round through the virtual address, prepares round
     /// `next`, and flushes both nodes. A node may still be reacting to the last fault, so the
     /// whole sequence is repeated until it succeeds.
-    fn settle(&mut self, finished: Option<u64>, next: u64) -> Result<(), Violation> {
+    fn settle(&mut self, finished: Option<u64>, next: u64) -> Result<(), String> {
         let service = SocketAddr::from((self.rig.site.virtual_address(), PORT));
         let timeout = self.options.recovery_timeout;
         let mut attempt = || {
@@ -319,10 +319,10 @@ impl Driver {
         Ok(())
     }
 
-    fn not_recovered(&self, reason: &str) -> Violation {
+    fn not_recovered(&self, reason: &str) -> String {
         let status = self.rig.status();
         let [a, b] = status.0.each_ref().map(|module| &module["reason"]);
-        Violation::NotRecovered(format!("{reason}: {status}; a: {a}; b: {b}"))
+        format!("{reason}: {status}; a: {a}; b: {b}")
     }
 
     fn check(&mut self, exposure: &Exposure) -> Vec<Violation> {
