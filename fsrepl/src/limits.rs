@@ -289,8 +289,8 @@ pub const OUT_OF_BAND_RANGES: usize = 48 * 1024;
 pub const ESTIMATE_OBJECTS: usize = 1_000_000;
 /// Kept trees may take one part in this many of the free space at the time.
 pub const KEPT_SHARE: u64 = 2;
-/// A failed conflict copy is attempted again after this time.
-pub const CONFLICT_COPY_RETRY: Duration = Duration::from_secs(60);
+/// A failed conflict copy is attempted again after this multiple of the time that it took.
+pub const CONFLICT_COPY_BACKOFF: u32 = 20;
 /// It is attempted sooner if the free space has grown by this many bytes.
 pub const CONFLICT_COPY_RETRY_SPACE: u64 = 1 << 20;
 /// Bytes of a kept tree's manifest.

@@ -66,7 +66,7 @@ pub enum LeadDecision {
     Granted {
         /// Who says so.
         by: Granter,
-        /// Given up by the peer for it: to be remembered as past ([`crate::replica::Replica::commit`]).
+        /// Given up by the peer for it: to be remembered as past ([`crate::replica::Identity::begin`]).
         superseded: Vec<Generation>,
     },
     /// Another history has won: this node's data is outdated.
@@ -409,7 +409,7 @@ pub enum LeadRefusal {
     Parted,
 }
 
-/// Decides. With every yes, also a repeated one, the caller calls [`crate::replica::Replica::yield_to`], stores it, stops acknowledging what the peer's
+/// Decides. With every yes, also a repeated one, the caller calls [`crate::replica::Identity::yield_to`], stores it, stops acknowledging what the peer's
 /// session sends, and only then answers.
 pub fn consent(me: &Candidate, question: &PeerQuestion, resolves: bool) -> Answer {
     let yes = || Answer::Yes {

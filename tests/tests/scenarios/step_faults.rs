@@ -17,7 +17,7 @@ use testbed::SlowSuite;
 use tests::engine::{Engine, PATIENCE, Said, Start, command, wait_for};
 use tests::hosts::kill;
 use tests::lab::scenario;
-use tests::pair::Pair;
+use tests::pair::{PORT, Pair};
 use tests::rng::{Rng, seed};
 use tests::survivors::{Versions, conflict_copies, write_files};
 use tests::tree::{Ignore, differences};
@@ -170,6 +170,29 @@ fn resync_out_of_band(pair: &mut Pair, faults: &PerHost) -> PerHost {
         missing.iter().all(|path| *path == Path::new("moved/file")),
         "lost: {missing:?}"
     );
+    output
+}
+
+/// Both nodes continued alone, and the secondary's history is discarded.
+fn split_brain(pair: &mut Pair, faults: &PerHost) -> PerHost {
+    prepare_replicas(pair);
+    let mut winner = pair.mount().args(["--alone"]).spawn();
+    winner.wait_ready();
+    modify(&pair.mounted());
+    winner.stop();
+    let unreachable = pair.link.first_socket(PORT).to_string();
+    let mut loser = Start::new(&pair.b, "mount", &pair.dir_b)
+        .args(["--alone", "--to", &unreachable, "--name", "pair", "--key"])
+        .args([&pair.key])
+        .spawn();
+    loser.wait_ready();
+    write_files(&pair.b.view(&pair.dir_b), "lost", &["changed", "only/file"]);
+    loser.stop();
+    let (latest, discarded) = (Versions::of(&pair.dir_a), Versions::of(&pair.dir_b));
+    let options = [&[][..], &["--discard-local"]];
+    let output = Supervised::start(pair, options, faults).synchronise_and_stop();
+    assert_converged(pair, &[], &latest);
+    discarded.assert_preserved(&pair.dir_b);
     output
 }
 
@@ -359,6 +382,7 @@ macro_rules! sweeps {
 sweeps!(
     resync,
     resync_out_of_band,
+    split_brain,
     first_start,
     node_replacement,
     release

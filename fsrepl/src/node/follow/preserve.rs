@@ -5,7 +5,7 @@ use crate::activity_log::{DirtySet, MarkKey};
 use crate::apply::Exclude;
 use crate::identity::{ConflictCopy, ConflictScope, boot_id};
 use crate::kept::{self, Budget, Provenance};
-use crate::limits::{CONFLICT_COPY_RETRY, CONFLICT_COPY_RETRY_SPACE};
+use crate::limits::{CONFLICT_COPY_BACKOFF, CONFLICT_COPY_RETRY_SPACE};
 use crate::objects::Objects;
 use crate::replica::Compare;
 use crate::report::Data;
@@ -19,7 +19,7 @@ pub(super) const CONFLICT_COPY_FAILED: &str = "conflict_copy_failed";
 /// The most recent failed attempt. The primary reconnects every few seconds, and each attempt may
 /// copy gigabytes before it fails.
 pub(super) struct FailedCopy {
-    at: Instant,
+    retry_at: Instant,
     free_bytes: u64,
     message: String,
 }
@@ -76,13 +76,16 @@ impl Follower {
             || rustix::fs::fstatvfs(&self.root).map_or(0, |stat| stat.f_bavail * stat.f_frsize);
         let mut failed = self.failed_copy.lock();
         if let Some(last) = failed.as_ref()
-            && last.at.elapsed() < CONFLICT_COPY_RETRY
+            && Instant::now() < last.retry_at
             && free_bytes() < last.free_bytes + CONFLICT_COPY_RETRY_SPACE
         {
             return Err(last.message.clone());
         }
-        *failed = copy().err().map(|err| FailedCopy {
-            at: Instant::now(),
+        let started = Instant::now();
+        let result = copy();
+        let retry_interval = started.elapsed() * CONFLICT_COPY_BACKOFF;
+        *failed = result.err().map(|err| FailedCopy {
+            retry_at: Instant::now() + retry_interval,
             free_bytes: free_bytes(),
             message: self.describe_failed_copy(&err),
         });
