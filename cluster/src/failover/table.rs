@@ -267,7 +267,7 @@ const WAIT_ROWS: &[Row] = rows_of![
     &[Waiting], Look, LOST_INCONSISTENT => None, [], "half a copy: waits for {peer}", "inconsistent";
     &[Waiting], Look, LOST_OUTDATED => None, [], "outdated: {peer} went on alone, waits for it", "outdated";
     &[Waiting], Look, LOST_RIGHT_AT_PEER => None, [], "{peer} may have gone on alone: waits for it", "right_at_peer";
-    &[Waiting], Look, LOST_POWER_CUT => None, [], "lost its memory: {peer} may have what is missing here, waits for it", "power_cut";
+    &[Waiting], Look, LOST_POWER_CUT => None, [], "unflushed writes may be missing after a crash; waiting for {peer}, which may have them", "power_cut";
     &[Waiting], Look, LOST_CONSENT_NEEDED => None, [], "waiting for {peer}, which may have continued alone while this node was off or stopped", "consent_needed";
     &[Waiting], Look, LOST_MAY_LAG => None, [], "{peer} is lost, and its last changes may not have arrived here: an operator decides", "may_lag";
     &[Waiting], Look, LOST_FAILOVER_OFF => None, [], "{peer} is lost, and automatic failover is off", "failover_off";
@@ -279,6 +279,9 @@ const WAIT_ROWS: &[Row] = rows_of![
     // Nobody has won by that.
     &[Asking], HeldTooLong, ALWAYS => Some(Waiting), [StopAsking, Rest], "{quorum} cannot be asked: tries again soon", "not_asked";
     &[Asking], FenceFailed, ALWAYS => None, [], "the promotion is waiting because fencing {peer} failed: {why}", "fence_failed";
+    // Recording the intent reads the identity again, which can reveal that the page cache was lost.
+    &[Asking], Look, LOST_POWER_CUT => Some(Waiting), [StopAsking], "unflushed writes may be missing here, and {peer} may have them", "power_cut";
+    &[Asking], Look, NOBODY_UNWILLING => Some(Waiting), [StopAsking], "the node with the most complete data is stopped or has given up", "peer_unwilling";
     &[Asking], Look, LOST_CONSENT_NEEDED => Some(Waiting), [StopAsking], "{peer} is lost", "peer_lost";
     // Who gave way rests: the peer is about to begin, and would hear of a rival.
     &[Asking], Consented, ALWAYS => Some(Waiting), [StopAsking, Rest], "gave way: {peer} goes on", "gave_way";

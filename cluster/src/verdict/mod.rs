@@ -87,6 +87,7 @@ fn served(module: &ModuleStatus, node: &OnNode, peer: &OnNode) -> Case {
         "STOP" if peer.reason_code == "unknown" => Case::PeerWaits,
         "STOP" => Case::PeerStopped,
         _ if matches!(peer.reason_code.as_str(), "split" | "unrelated") => Case::PeerSplit,
+        _ if peer.reason_code == fsrepl::node::api::RESYNC_BLOCKED => Case::ResyncBlocked,
         _ if peer.reason_code == "exhausted" => Case::FailedThere,
         "SECOND" if can.reason_code == "other_configuration" => Case::OtherConfiguration,
         _ if !peer.is_ready() && peer.trouble.is_some() => Case::PeerCannotFollow,
@@ -304,7 +305,11 @@ impl Filler<'_> {
     fn why(&self, case: Case) -> String {
         let about_peer = matches!(
             case,
-            Case::PeerGaveUp | Case::PeerCannotFollow | Case::PeerWaits | Case::FailedThere
+            Case::PeerGaveUp
+                | Case::ResyncBlocked
+                | Case::PeerCannotFollow
+                | Case::PeerWaits
+                | Case::FailedThere
         )
         .then_some(self.peer)
         .flatten();
@@ -318,7 +323,11 @@ impl Filler<'_> {
             _ if matches!(case, Case::PartlyUp | Case::AllDrained | Case::Down) => {
                 return self.idle();
             }
-            Some(trouble) if !matches!(case, Case::Moving | Case::FenceFailed) => trouble,
+            Some(trouble)
+                if !matches!(case, Case::Moving | Case::FenceFailed | Case::ResyncBlocked) =>
+            {
+                trouble
+            }
             _ => return on.reason.clone(),
         };
         // What the application said is no word about its directory.

@@ -34,6 +34,7 @@ cases! {
     PeerStopped
     PeerGaveUp
     PeerCannotFollow
+    ResyncBlocked
     PeerSplit
     PeerWaits
     CatchingUp
@@ -129,6 +130,13 @@ pub fn text(case: Case) -> Text {
             "{module} runs on {node}{since}{before}. {peer} cannot keep a copy: {why}.",
             "{lost}",
             "There is no second copy now. Mend that on {peer}; it tries again by itself.",
+        ),
+        Case::ResyncBlocked => (
+            Warning,
+            "resync_blocked",
+            "{module} runs on {node}{since}{before}. The resync of {peer} is blocked, so there is no second copy.",
+            "The data on {peer} is unchanged, and may include changes that {node} lacks.",
+            "{peer} reports: {why}.",
         ),
         Case::PeerSplit => (
             Warning,
@@ -403,7 +411,7 @@ pub fn lost(whole: Option<bool>, sure: bool) -> &'static str {
 }
 
 /// `{lost}`, where the data of a node gave way since the service began: what had been acknowledged there is not in what is served.
-pub const GAVE_WAY: &str = "Changes that the other side made on its own gave way. They are kept: `understudy kept {module}` says where, and how to use them.";
+pub const GAVE_WAY: &str = "Data that differed between the nodes was saved as a conflict copy: `understudy kept {module}` shows where, and how to use it.";
 
 /// `{followed}`, where the copy of a node whose daemon is gone is whole, and its engine still connected.
 pub const FOLLOWED: &str = "Nothing is being lost: {peer} still gets every change.";

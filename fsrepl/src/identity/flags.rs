@@ -148,7 +148,7 @@ pub(crate) mod on_wire {
         let mut flags = IdentityFlags::from(identity.clone());
         flags
             .state
-            .take_if(|state| state.origin() == Origin::Complete);
+            .take_if(|state| !state.origin().may_lack_writes());
         flags.serialize(to)
     }
 
@@ -188,12 +188,14 @@ mod tests {
             let bytes = crate::op::encode(&OnWire(Box::new(sent)));
             let received = crate::op::decode::<OnWire>(&bytes).unwrap().0.state;
             assert_eq!(
-                (received.data(), received.role(), received.origin()),
-                (state.data(), state.role(), state.origin())
+                (received.data(), received.role()),
+                (state.data(), state.role())
             );
+            let may_lack_writes = state.origin().may_lack_writes();
+            assert_eq!(received.origin().may_lack_writes(), may_lack_writes);
             // A MessagePack array header with the length that earlier versions expect.
             let is_compatible = bytes.starts_with(&[0xdc, 0, 23]);
-            assert_eq!(is_compatible, state.origin() == Origin::Complete);
+            assert_eq!(is_compatible, !may_lack_writes);
         }
     }
 }

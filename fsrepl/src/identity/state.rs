@@ -72,17 +72,36 @@ pub enum Cache {
     Lost,
 }
 
-/// Whether a primary had all acknowledged writes when it began to acknowledge alone. Later variants
-/// are less trustworthy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// Whether a primary had all acknowledged writes when it began to acknowledge alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Origin {
     /// It had all of them.
     Complete,
+    /// It had all of them, but has not flushed them yet. Until then, the outdated peer may hold the
+    /// only durable copy of some.
+    Unflushed,
     /// It had lost its page cache, so the peer may have unflushed writes that are missing here.
     LostCache,
     /// An operator chose it with `--accept`, so the peer may have anything that is missing here.
     Forced,
+}
+
+impl Activity {
+    fn replace_origin(self, from: Origin, to: Origin) -> Activity {
+        match self {
+            Activity::Alone(origin) if origin == from => Activity::Alone(to),
+            Activity::SyncSource(origin) if origin == from => Activity::SyncSource(to),
+            other => other,
+        }
+    }
+}
+
+impl Origin {
+    /// Returns true if the peer may have acknowledged writes that this primary lacks.
+    pub fn may_lack_writes(self) -> bool {
+        matches!(self, Origin::LostCache | Origin::Forced)
+    }
 }
 
 impl ReplicaState {
@@ -147,7 +166,11 @@ impl ReplicaState {
             (ReplicaState::Inconsistent(cache), _) | (_, Some(Activity::Mirrored(_, cache))) => {
                 Some(cache)
             }
-            _ => None,
+            _ => match self.origin() {
+                Origin::Unflushed => Some(Cache::Intact),
+                Origin::LostCache => Some(Cache::Lost),
+                Origin::Complete | Origin::Forced => None,
+            },
         }
     }
 
@@ -155,6 +178,9 @@ impl ReplicaState {
     pub fn origin(self) -> Origin {
         match self.activity() {
             Some(Activity::Alone(origin) | Activity::SyncSource(origin)) => origin,
+            Some(Activity::Mirrored(Side::Primary | Side::Secondary, Cache::Intact)) => {
+                Origin::Unflushed
+            }
             // With `async`, only flushed writes are promised, and the primary has those.
             Some(Activity::Mirrored(Side::Primary | Side::Secondary, Cache::Lost)) => {
                 Origin::LostCache
@@ -253,7 +279,7 @@ impl ReplicaState {
             ReplicaState::Inconsistent(_) => ReplicaState::Inconsistent(Cache::Lost),
             _ => self.map_activity(|activity| match activity {
                 Activity::Mirrored(side, _) => Activity::Mirrored(side, Cache::Lost),
-                other => other,
+                other => other.replace_origin(Origin::Unflushed, Origin::LostCache),
             }),
         }
     }
@@ -264,8 +290,14 @@ impl ReplicaState {
     pub fn disregard_lost_cache(self) -> ReplicaState {
         self.map_activity(|activity| match activity {
             Activity::Mirrored(side, _) => Activity::Mirrored(side, Cache::Intact),
-            other => other,
+            other => other.replace_origin(Origin::LostCache, Origin::Complete),
         })
+    }
+
+    /// Transition: a primary has flushed everything that it acknowledged while in sync.
+    #[must_use]
+    pub fn flush_primary(self) -> ReplicaState {
+        self.map_activity(|activity| activity.replace_origin(Origin::Unflushed, Origin::Complete))
     }
 
     /// Transition: the pre-resync snapshot has been restored and flushed.
@@ -323,7 +355,12 @@ pub(super) mod tests {
             Activity::Clean(Role::Primary),
             Activity::Clean(Role::Secondary),
         ];
-        for origin in [Origin::Complete, Origin::LostCache, Origin::Forced] {
+        for origin in [
+            Origin::Complete,
+            Origin::Unflushed,
+            Origin::LostCache,
+            Origin::Forced,
+        ] {
             activities.extend([Activity::Alone(origin), Activity::SyncSource(origin)]);
         }
         for side in [Side::Primary, Side::AsyncPrimary, Side::Secondary] {
@@ -368,8 +405,18 @@ pub(super) mod tests {
                 state.begin_generation(),
             ] {
                 assert!(next.has_unreplicated_writes(), "{state:?} to {next:?}");
-                assert_eq!(next.origin(), state.origin(), "{state:?} to {next:?}");
+                if state.origin().may_lack_writes() {
+                    assert_eq!(next.flush_primary().origin(), state.origin());
+                }
             }
         }
+    }
+
+    #[test]
+    fn a_degraded_primary_depends_on_its_cache_until_it_has_flushed() {
+        let degraded = ReplicaState::in_sync(Side::Primary).begin_generation();
+        assert_eq!(degraded.lose_cache().origin(), Origin::LostCache);
+        let flushed = degraded.flush_primary();
+        assert_eq!(flushed.lose_cache().origin(), Origin::Complete);
     }
 }

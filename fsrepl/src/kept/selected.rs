@@ -26,7 +26,7 @@ pub fn keep_selected(
     is_selected: impl Fn(&Path, &Stat) -> bool,
 ) -> io::Result<Option<Manifest>> {
     credentials::as_root();
-    // A nil generation, because this copy does not replace the one that a split brain requires.
+    // The generation is nil because no history is given up.
     let generation = Uuid::nil();
     let mut keeping = Keeping::begin(hidden, generation, Budget::of_free_space(root)?)?;
     let mut whole = true;

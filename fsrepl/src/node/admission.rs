@@ -267,7 +267,7 @@ fn conflict(
     }
     let has_all_writes = own.state.has_all_mirrored_writes() && !local.lost_power;
     let sender_may_lack_writes = match sender.state.origin() {
-        Origin::Complete => false,
+        Origin::Complete | Origin::Unflushed => false,
         Origin::LostCache => has_all_writes,
         // The operator may also have chosen a disk that was restored from an old image.
         Origin::Forced => has_all_writes || compare != Compare::Changed,
@@ -785,7 +785,7 @@ mod tests {
                 "local_discarded",
                 Compare::Content
             ),
-            GivesUp::Conflict(ConflictScope::Changes)
+            GivesUp::Conflict(ConflictScope::Everything)
         );
     }
 

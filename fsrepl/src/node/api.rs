@@ -196,6 +196,9 @@ pub struct View {
     /// While more is written than the link or the secondary take, so that whoever writes waits.
     #[serde(default)]
     pub congestion: Option<Lag>,
+    /// Why the secondary declines the resync. Unlike `reason`, it does not change between attempts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resync_blocked: Option<String>,
     /// What happened lately that is no state.
     #[serde(default)]
     pub told: Vec<Told>,
@@ -214,6 +217,9 @@ pub struct View {
     #[serde(skip)]
     pub directories: Vec<Directory>,
 }
+
+/// The reason code of a secondary that cannot preserve its data, and therefore declines the resync.
+pub const RESYNC_BLOCKED: &str = "resync_blocked";
 
 /// The codes by which a secondary of a former version, which says no cause, turns its primary away.
 const FORMER_REFUSALS: [&str; 8] = [

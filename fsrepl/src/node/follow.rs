@@ -5,6 +5,7 @@ mod keepalive;
 mod preserve;
 mod untracked;
 
+use super::api::RESYNC_BLOCKED;
 use super::change::Change;
 use super::identity::{Identity, Side, boot_id};
 use super::markers::Marker;
@@ -82,7 +83,9 @@ pub(super) struct Follower {
     /// Whom this node does not talk to, and why: told once.
     unwanted: Mutex<Option<(IpAddr, String)>>,
     refusals: Quiet,
-    failed_copy: Mutex<Option<preserve::FailedCopy>>,
+    copy_attempt: Mutex<preserve::CopyAttempt>,
+    /// Why the last session was declined before anything was applied.
+    declined: Mutex<Option<String>>,
     pub(super) ending: AtomicBool,
     left: AtomicBool,
     /// The state from before a resync is being put back: nobody is let in meanwhile.
@@ -129,7 +132,8 @@ impl Follower {
             failing: Mutex::new(None),
             unwanted: Mutex::new(None),
             refusals: Quiet::default(),
-            failed_copy: Mutex::default(),
+            copy_attempt: Mutex::default(),
+            declined: Mutex::default(),
             ending: AtomicBool::new(false),
             left: AtomicBool::new(false),
             putting_back: AtomicBool::new(false),
@@ -398,12 +402,17 @@ impl Follower {
         let pulse = keepalive::start(self.clone(), session.clone(), timeout)?;
         let times = start_times(session.clone())?;
         let reader = FrameReader::new(receiver, established.opener);
-        let ended = match snapshot
+        let prepared = snapshot
             .and_then(|()| self.keep_what_loses(&session, &exclude, compare))
-            .and_then(|()| self.preserve_newly_included(&included, &exclude))
-        {
+            .and_then(|()| self.preserve_newly_included(&included, &exclude));
+        *self.declined.lock() = prepared.clone().err();
+        self.status.changed();
+        let ended = match prepared {
             Ok(()) => session.serve(reader, &self.hidden, exclude),
-            Err(why) => session.decline(reader, &why),
+            Err(reason) => {
+                session.set_cause(reason.clone(), RESYNC_BLOCKED);
+                session.decline(reader, &reason)
+            }
         };
         let _ = pulse.join();
         let _ = times.join();
@@ -746,6 +755,7 @@ impl Keeper for Follower {
         })?;
         rollback::drop_kept(self.objects.lock().as_deref(), &self.hidden);
         *self.unwanted.lock() = None;
+        *self.copy_attempt.lock() = preserve::CopyAttempt::NotFailed;
         let mut resync = self.resync.lock();
         *resync = None;
         self.status.set(

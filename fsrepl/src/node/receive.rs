@@ -280,6 +280,7 @@ fn watch(follower: &Arc<Follower>, seen: u64, patience: Duration) -> View {
         transport: follower.transport(),
         in_sync: session && line.reason_code == "in_sync",
         over: follower.is_sealed(),
+        resync_blocked: follower.resync_blocked(),
         told: follower.status.told(),
         kept: keeping::newest(kept(follower)),
         identity: follower.identity(),

@@ -6,7 +6,7 @@ mod keepalive;
 
 use super::connect::{Bulk, Connected, Fault, Opening, connect};
 use super::faults;
-use super::identity::{Activity, Identity, Side, boot_id};
+use super::identity::{Activity, Identity, Origin, Side, boot_id};
 use super::options::{Ack, MountOptions};
 use super::status::StatusCell;
 use super::stop::Wake;
@@ -108,12 +108,40 @@ impl Shared {
     /// success proves nothing. A failure is therefore recorded in the identity, and the activity
     /// log keeps its entries for the rest of this run.
     pub fn flush(&self) -> crate::sys::Sys<()> {
+        // A flush that began while the pair was in sync may have missed the last mirrored writes.
+        let completes_origin = self.unflushed_generation();
         crate::sys::syncfs(&self.root).inspect_err(|err| {
             tracing::error!(%err, "cannot flush the replicated directory; its unflushed writes may be lost");
             self.activity_log.begin().doubt();
             self.identity.lock().record_failed_flush(&self.root);
             self.status.changed();
-        })
+        })?;
+        if let Some(generation) = completes_origin {
+            let recorded = self.store_identity(|identity| {
+                if identity.current == generation {
+                    identity.state = identity.state.flush_primary();
+                }
+            });
+            if let Err(err) = recorded {
+                tracing::warn!(%err, "cannot record the flush; the next checkpoint retries");
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the generation if this node acknowledges alone and has not yet flushed the writes
+    /// that it acknowledged in sync.
+    fn unflushed_generation(&self) -> Option<Uuid> {
+        let identity = self.identity.lock();
+        let state = identity.state;
+        (state.is_alone() && state.origin() == Origin::Unflushed).then_some(identity.current)
+    }
+
+    /// Requests a flush if the outdated secondary may hold the only durable copy of some writes.
+    fn request_flush_if_degraded(&self) {
+        if self.unflushed_generation().is_some() {
+            self.checkpoint_due.ring();
+        }
     }
 
     /// Returns this node's role in an in-sync pair.
@@ -753,8 +781,6 @@ impl Supervisor {
         }
         if lost.holding {
             shared.primary.release(true);
-            // The secondary can no longer stand in for writes that are only in the page cache.
-            shared.checkpoint_due.ring();
         }
         Ok(())
     }

@@ -61,7 +61,7 @@ fn the_obligation_survives_a_power_cut_and_is_fulfilled_when_there_is_space() {
         rig.cut_power(&[0]);
         rig.boot(0);
         rig.site.nodes[0].wait("blocked again", SOON, |shown| {
-            shown.to_string().contains("conflict_copy_failed")
+            shown["reason_code"] == "resync_blocked"
         });
         wait_until_blocked(&rig);
         for node in &rig.site.nodes {

@@ -4,10 +4,11 @@
 use crate::LIMIT;
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 use tests::disk::{Disk, chosen_kind};
-use tests::engine::{PATIENCE, Said, wait_for};
+use tests::engine::{PATIENCE, Said, command, wait_for};
 use tests::hosts::Link;
-use tests::lab::scenario;
+use tests::lab::{Lab, scenario};
 use tests::pair::Pair;
 use tests::survivors::{Versions, conflict_copies, write_files};
 use tests::tree::{Ignore, differences};
@@ -132,35 +133,54 @@ fn the_modification_is_remembered_across_a_change_of_role() {
     });
 }
 
+/// Returns a pair whose secondary has no space for a copy of the files that the primary has lost.
+fn with_blocked_resync(lab: &Arc<Lab>) -> Pair {
+    let (a, b) = (lab.host("a"), lab.host("b"));
+    let (dir_a, dir_b) = (a.dir.join("data"), b.small_disk("disk", "ext4", 64));
+    let mut pair = Pair::on(lab, a, b, dir_a, dir_b.join("data"));
+    populate(&mut pair);
+    fs::write(pair.mounted().join("base/big"), vec![7; 24 << 20]).expect("write");
+    pair.sync();
+    let good = Versions::of(&pair.replica());
+    stop(&mut pair);
+    empty(&pair.dir_a);
+    pair.secondary = Some(pair.receive().spawn());
+    pair.secondary().wait_ready();
+    for _ in 0..2 {
+        let mut primary = pair.mount().spawn();
+        primary.wait_since(0, "the failed conflict copy", PATIENCE, |said| {
+                matches!(said, Said::State { reason, .. } if reason.contains("not enough free space"))
+            });
+        primary.kill();
+        good.assert_in(&pair.replica());
+    }
+
+    pair
+}
+
 #[test]
 fn without_space_for_the_copy_nothing_is_replaced() {
     scenario("oob-no-space", LIMIT, |lab| {
-        let (a, b) = (lab.host("a"), lab.host("b"));
-        let (dir_a, dir_b) = (a.dir.join("data"), b.small_disk("disk", "ext4", 64));
-        let mut pair = Pair::on(lab, a, b, dir_a, dir_b.join("data"));
-        populate(&mut pair);
-        fs::write(pair.mounted().join("base/big"), vec![7; 24 << 20]).expect("write");
-        pair.sync();
-        let good = Versions::of(&pair.replica());
-        stop(&mut pair);
-        empty(&pair.dir_a);
-        pair.secondary = Some(pair.receive().spawn());
-        pair.secondary().wait_ready();
-        for _ in 0..2 {
-            let mut primary = pair.mount().spawn();
-            primary.wait_since(0, "the failed conflict copy", PATIENCE, |said| {
-                matches!(said, Said::State { reason, .. } if reason.contains("No space left"))
-            });
-            primary.kill();
-            good.assert_in(&pair.replica());
-        }
-
-        // The documented way out: delete what is not needed on the secondary.
+        let mut pair = with_blocked_resync(lab);
+        // Deleting what is not needed on the secondary makes the copy fit.
         pair.secondary.take().expect("the secondary runs").stop();
         fs::remove_file(pair.replica().join("base/big")).expect("remove");
         let rest = Versions::of(&pair.replica());
         converge(&mut pair);
         rest.assert_preserved(&pair.replica());
+        pair.finish();
+    });
+}
+
+#[test]
+fn a_copy_that_does_not_fit_can_be_waived() {
+    scenario("oob-waive", LIMIT, |lab| {
+        let mut pair = with_blocked_resync(lab);
+        let waive = command(&pair.b).args(["kept", "pair", "waive"]).output();
+        assert!(waive.expect("run nsenter").status.success());
+        pair.primary = Some(pair.mount().spawn());
+        pair.wait_in_sync();
+        assert!(conflict_copies(&pair.replica()).is_empty());
         pair.finish();
     });
 }

@@ -195,6 +195,12 @@ impl Mirror {
     }
 
     fn command(&mut self, command: Command) -> Result<String, Refusal> {
+        // The file system may have been repaired, remounted or replaced while the module was stopped.
+        let is_stopped = self.controller.machine().phase() == Phase::Stopped;
+        if command == Command::Start && is_stopped && self.engine.is_none() {
+            self.read_disk();
+            self.drive(Input::Stored(self.disk.stored()));
+        }
         self.feed(Event::Command(command));
         match self.controller.refusal() {
             Some(refusal) => Err(refusal),

@@ -40,7 +40,7 @@ use crate::module::checks::{Alike, CheckLines, Checks};
 use crate::net::beats::Beats;
 use crate::quorum::Answer;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
-use fsrepl::node::api::View;
+use fsrepl::node::api::{RESYNC_BLOCKED, View};
 use fsrepl::node::options::Ack;
 use parking_lot::Mutex;
 use scripted::Scripted;
@@ -398,6 +398,8 @@ fn snapshot(
     // A directory that never was a replica lacks nothing.
     let data = disk.is_replica().then(|| disk.replica().data);
     let serves = matches!(phase, Phase::Alone | Phase::Prim);
+    let blocked = view.and_then(|view| view.resync_blocked.as_deref());
+    let (reason, code) = blocked.map_or((reason, code), |reason| (reason, RESYNC_BLOCKED));
     let here = Standing {
         state: state.word().into(),
         readiness: phase.readiness(),

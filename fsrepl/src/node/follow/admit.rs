@@ -1,7 +1,6 @@
 //! Who is let in, what is recorded of it before anything is promised, and what gives way for its data.
 
 use super::super::admission::{Admission, GivesUp, Local, Sender, decide, has_data};
-use super::preserve::CONFLICT_COPY_FAILED;
 use super::{Current, Follower};
 use crate::apply::{Exclude, read_directory};
 use crate::id::ObjectId;
@@ -340,7 +339,6 @@ impl Follower {
         })?;
         self.count_kept();
         self.preserve_conflicts(session.objects(), exclude, compare)
-            .inspect_err(|reason| session.set_cause(reason.clone(), CONFLICT_COPY_FAILED))
     }
 
     /// Says of trees that were moved aside how much is in them, beside the copy.

@@ -13,15 +13,19 @@ use std::io;
 use std::time::Instant;
 use uuid::Uuid;
 
-/// The reason code of a session that ended because the conflict copy could not be made.
-pub(super) const CONFLICT_COPY_FAILED: &str = "conflict_copy_failed";
-
-/// The most recent failed attempt. The primary reconnects every few seconds, and each attempt may
-/// copy gigabytes before it fails.
-pub(super) struct FailedCopy {
-    retry_at: Instant,
-    free_bytes: u64,
-    message: String,
+/// The outcome of the latest attempt to make a conflict copy since the pair was last in sync. The
+/// obligations themselves are on disk, so losing this state only causes another attempt.
+#[derive(Default)]
+pub(super) enum CopyAttempt {
+    #[default]
+    NotFailed,
+    /// The primary reconnects every few seconds, and an attempt may copy gigabytes before it fails.
+    Failed {
+        retry_at: Instant,
+        free_bytes: u64,
+        message: String,
+    },
+    Waived,
 }
 
 impl Follower {
@@ -47,7 +51,7 @@ impl Follower {
                 };
                 // Without common change tracking, the activity log does not name the differences.
                 let is_tracked = scope == ConflictScope::Changes && compare == Compare::Changed;
-                self.with_backoff(|| {
+                self.attempt_copy(|| {
                     self.copy_conflicts(objects, exclude, is_tracked, provenance)
                 })?;
                 crate::faults::point("conflict-copy-made");
@@ -70,28 +74,49 @@ impl Follower {
         })
     }
 
-    /// Runs `copy`, unless it failed recently and no space has been freed since.
-    fn with_backoff(&self, copy: impl FnOnce() -> io::Result<()>) -> Result<(), String> {
+    /// Runs `copy`, unless an operator has waived it, or it failed recently and no space has been
+    /// freed since. Every conflict copy that blocks a resync goes through here.
+    pub(super) fn attempt_copy(&self, copy: impl FnOnce() -> io::Result<()>) -> Result<(), String> {
         let free_bytes =
             || rustix::fs::fstatvfs(&self.root).map_or(0, |stat| stat.f_bavail * stat.f_frsize);
-        let mut failed = self.failed_copy.lock();
-        if let Some(last) = failed.as_ref()
-            && Instant::now() < last.retry_at
-            && free_bytes() < last.free_bytes + CONFLICT_COPY_RETRY_SPACE
-        {
-            return Err(last.message.clone());
+        match &*self.copy_attempt.lock() {
+            CopyAttempt::Waived => return Ok(()),
+            CopyAttempt::Failed {
+                retry_at,
+                free_bytes: before,
+                message,
+            } if Instant::now() < *retry_at
+                && free_bytes() < before + CONFLICT_COPY_RETRY_SPACE =>
+            {
+                return Err(message.clone());
+            }
+            CopyAttempt::NotFailed | CopyAttempt::Failed { .. } => {}
         }
         let started = Instant::now();
-        let result = copy();
-        let retry_interval = started.elapsed() * CONFLICT_COPY_BACKOFF;
-        *failed = result.err().map(|err| FailedCopy {
-            retry_at: Instant::now() + retry_interval,
-            free_bytes: free_bytes(),
-            message: self.describe_failed_copy(&err),
-        });
-        failed
-            .as_ref()
-            .map_or(Ok(()), |last| Err(last.message.clone()))
+        let result = copy().map_err(|err| self.describe_failed_copy(&err));
+        let mut attempt = self.copy_attempt.lock();
+        if !matches!(*attempt, CopyAttempt::Waived) {
+            *attempt = match &result {
+                Ok(()) => CopyAttempt::NotFailed,
+                Err(message) => CopyAttempt::Failed {
+                    retry_at: Instant::now() + started.elapsed() * CONFLICT_COPY_BACKOFF,
+                    free_bytes: free_bytes(),
+                    message: message.clone(),
+                },
+            };
+        }
+        drop(attempt);
+        self.status.changed();
+        result
+    }
+
+    /// Returns why no resync can begin, if that is so.
+    pub fn resync_blocked(&self) -> Option<String> {
+        match &*self.copy_attempt.lock() {
+            CopyAttempt::Failed { message, .. } => Some(message.clone()),
+            CopyAttempt::NotFailed => self.declined.lock().clone(),
+            CopyAttempt::Waived => None,
+        }
     }
 
     fn describe_failed_copy(&self, err: &io::Error) -> String {
@@ -105,9 +130,8 @@ impl Follower {
             _ => (err.to_string(), "repair the file system"),
         };
         format!(
-            "cannot make a conflict copy of the data that only the secondary has in {}: {cause}; \
-             the data is unchanged and the resync is blocked: {hint}, or discard that data with \
-             `understudy kept {module} waive`",
+            "cannot make a conflict copy in {}: {cause}; {hint}, or discard the data that only the \
+             secondary has with `understudy kept {module} waive`",
             self.dir.display()
         )
     }
@@ -176,13 +200,16 @@ impl Follower {
     /// Allows the next resync to proceed without the outstanding conflict copy. Returns false if
     /// none is outstanding.
     pub fn waive_conflict_copy(&self, dry_run: bool) -> Result<bool, String> {
-        let is_outstanding = self.identity().is_some_and(|own| own.needs_conflict_copy());
+        let is_outstanding = self.identity().is_some_and(|own| own.needs_conflict_copy())
+            || matches!(*self.copy_attempt.lock(), CopyAttempt::Failed { .. });
         if is_outstanding && !dry_run {
             self.store(|identity| {
                 if identity.needs_conflict_copy() {
                     identity.conflict_copy = ConflictCopy::Waived;
                 }
             })?;
+            *self.copy_attempt.lock() = CopyAttempt::Waived;
+            self.status.changed();
             tracing::warn!(
                 "an operator waived the conflict copy; the next resync discards the data"
             );

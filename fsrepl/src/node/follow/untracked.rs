@@ -81,22 +81,17 @@ impl Follower {
         reason: &str,
         is_selected: impl Fn(&Path, &Stat) -> bool,
     ) -> Result<(), String> {
-        let copy = kept::keep_selected(&self.root, &self.hidden, exclude, reason, is_selected)
-            .map_err(|err| {
-                format!(
-                    "failed to make a conflict copy on the secondary ({reason}): {err}; its files \
-                     are unchanged; free space there, or delete the files that you do not need"
-                )
-            })?;
-        if let Some(copy) = copy {
-            tracing::warn!(
-                id = copy.id,
-                files = copy.files,
-                reason,
-                "made a conflict copy; see `understudy kept`"
-            );
-            self.status.changed();
-        }
-        Ok(())
+        self.attempt_copy(|| {
+            let copy = kept::keep_selected(&self.root, &self.hidden, exclude, reason, is_selected)?;
+            if let Some(copy) = copy {
+                tracing::warn!(
+                    id = copy.id,
+                    files = copy.files,
+                    reason,
+                    "made a conflict copy; see `understudy kept`"
+                );
+            }
+            Ok(())
+        })
     }
 }

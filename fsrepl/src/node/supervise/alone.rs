@@ -23,6 +23,7 @@ impl Shared {
             identity.begin(next, &superseded, boot);
         })?;
         faults::point("alone-after-identity");
+        self.request_flush_if_degraded();
         // In this order: whoever sees that nothing is held any more sees that it is alone.
         self.status.set(State::Alone, Data::Uptodate, reason, code);
         *self.holding.lock() = None;
@@ -99,6 +100,7 @@ impl Shared {
                 identity.mark_forced();
             }
         })?;
+        self.request_flush_if_degraded();
         self.status
             .set(State::Alone, Data::Uptodate, "promoted", "promoted");
         Ok(())
