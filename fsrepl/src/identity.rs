@@ -163,7 +163,7 @@ impl Identity {
     pub fn lost_power(&self, boot: &str) -> bool {
         matches!(
             self.state_in(boot).activity(),
-            Some(Activity::Mirrored(_, Cache::Lost))
+            Some(Activity::Mirrored(side, Cache::Lost)) if side != Side::DiskPrimary
         )
     }
 

@@ -52,10 +52,13 @@ impl Replica {
 
     /// `durable` is true for `ack = "disk"`.
     pub(crate) fn reboot(&mut self, durable: bool) {
-        let identity = Identity {
+        let mut identity = Identity {
             boot_id: PREVIOUS_BOOT.into(),
             ..self.identity()
         };
+        if durable && identity.state == ReplicaState::in_sync(Side::Primary) {
+            identity.state = ReplicaState::in_sync(Side::DiskPrimary);
+        }
         *self = Replica::of(&identity, BOOT, durable);
     }
 

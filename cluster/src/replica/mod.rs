@@ -124,7 +124,8 @@ impl Replica {
             role: identity.state.role(),
             alone: identity.state.is_alone(),
             clean: matches!(identity.state.activity(), Some(Activity::Clean(_))),
-            whole: durable || !identity.lost_power(boot),
+            // A primary records the mode in which it ran, so a later change of `ack` hides nothing.
+            whole: !identity.lost_power(boot) || durable && identity.state.role() != Role::Primary,
             rebooted: identity.boot_id != boot,
             intent: identity.intent,
             tried: identity.tried.clone(),

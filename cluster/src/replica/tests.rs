@@ -235,9 +235,15 @@ fn a_power_cut_in_sync_is_remembered() {
     assert!(seen(&identity).whole);
     assert!(!Replica::of(&identity, "other", false).whole);
     assert!(
+        !Replica::of(&identity, "other", true).whole,
+        "`ack` was changed to `disk` after the crash"
+    );
+    identity.close_in(Side::DiskPrimary, BOOT.into());
+    assert!(
         Replica::of(&identity, "other", true).whole,
         "acknowledged is on the disk"
     );
+    identity.close_in(Side::Primary, BOOT.into());
     identity.close_after_flush();
     assert!(
         Replica::of(&identity, "other", false).whole,

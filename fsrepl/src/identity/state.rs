@@ -42,6 +42,8 @@ pub enum Activity {
 pub enum Side {
     /// A primary whose flushes wait for the secondary.
     Primary,
+    /// A primary with `ack = "disk"`. It flushes every write before acknowledging it.
+    DiskPrimary,
     /// A primary with `ack = "async"`. It may hold flushed writes that the secondary lacks.
     AsyncPrimary,
     /// The secondary.
@@ -181,10 +183,10 @@ impl ReplicaState {
             Some(Activity::Mirrored(Side::Primary | Side::Secondary, Cache::Intact)) => {
                 Origin::Unflushed
             }
-            // With `async`, only flushed writes are promised, and the primary has those.
             Some(Activity::Mirrored(Side::Primary | Side::Secondary, Cache::Lost)) => {
                 Origin::LostCache
             }
+            // With `disk` and `async`, the primary has flushed every write that is promised.
             Some(Activity::Mirrored(..) | Activity::Flushed | Activity::Clean(_)) => {
                 Origin::Complete
             }
@@ -221,11 +223,8 @@ impl ReplicaState {
     /// Transition: a resync is about to overwrite this copy.
     #[must_use]
     pub fn begin_receiving(self) -> ReplicaState {
-        match self {
-            // Data that an earlier attempt wrote is still in doubt.
-            ReplicaState::Inconsistent(_) => self,
-            _ => ReplicaState::Inconsistent(Cache::Intact),
-        }
+        // Data that was in doubt stays so until the resync has compared it.
+        ReplicaState::Inconsistent(self.cache().unwrap_or(Cache::Intact))
     }
 
     /// Transition: the primary is about to tell the secondary that the resync is complete.
@@ -282,16 +281,6 @@ impl ReplicaState {
                 other => other.replace_origin(Origin::Unflushed, Origin::LostCache),
             }),
         }
-    }
-
-    /// Transition: the loss of the cache is known to be harmless, because `ack = "disk"` flushed
-    /// every write before it was acknowledged.
-    #[must_use]
-    pub fn disregard_lost_cache(self) -> ReplicaState {
-        self.map_activity(|activity| match activity {
-            Activity::Mirrored(side, _) => Activity::Mirrored(side, Cache::Intact),
-            other => other.replace_origin(Origin::LostCache, Origin::Complete),
-        })
     }
 
     /// Transition: a primary has flushed everything that it acknowledged while in sync.
@@ -363,7 +352,12 @@ pub(super) mod tests {
         ] {
             activities.extend([Activity::Alone(origin), Activity::SyncSource(origin)]);
         }
-        for side in [Side::Primary, Side::AsyncPrimary, Side::Secondary] {
+        for side in [
+            Side::Primary,
+            Side::DiskPrimary,
+            Side::AsyncPrimary,
+            Side::Secondary,
+        ] {
             activities.extend(caches.map(|cache| Activity::Mirrored(side, cache)));
         }
         activities

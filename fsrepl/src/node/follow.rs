@@ -7,7 +7,7 @@ mod untracked;
 
 use super::api::RESYNC_BLOCKED;
 use super::change::Change;
-use super::identity::{Identity, Side, boot_id};
+use super::identity::{Cache, Identity, Side, boot_id};
 use super::markers::Marker;
 use super::options::ReceiveOptions;
 use super::registry::Registry;
@@ -84,6 +84,7 @@ pub(super) struct Follower {
     unwanted: Mutex<Option<(IpAddr, String)>>,
     refusals: Quiet,
     copy_attempt: Mutex<preserve::CopyAttempt>,
+    scan: Mutex<preserve::StartupScan>,
     /// Why the last session was declined before anything was applied.
     declined: Mutex<Option<String>>,
     pub(super) ending: AtomicBool,
@@ -133,6 +134,7 @@ impl Follower {
             unwanted: Mutex::new(None),
             refusals: Quiet::default(),
             copy_attempt: Mutex::default(),
+            scan: Mutex::default(),
             declined: Mutex::default(),
             ending: AtomicBool::new(false),
             left: AtomicBool::new(false),
@@ -403,6 +405,7 @@ impl Follower {
         let times = start_times(session.clone())?;
         let reader = FrameReader::new(receiver, established.opener);
         let prepared = snapshot
+            .and_then(|()| self.wait_for_scan(&session))
             .and_then(|()| self.keep_what_loses(&session, &exclude, compare))
             .and_then(|()| self.preserve_newly_included(&included, &exclude));
         *self.declined.lock() = prepared.clone().err();
@@ -466,15 +469,13 @@ impl Follower {
             .objects()
             .map_err(|why| why.to_string())
             .and_then(|objects| {
-                let mark = |id, kind| match kind {
-                    Kind::Directory => keys.extend([
-                        MarkKey::object(Aspect::Entries, id),
-                        MarkKey::object(Aspect::Attrs, id),
-                    ]),
-                    _ => keys.extend([
-                        MarkKey::object(Aspect::Content, id),
-                        MarkKey::object(Aspect::Attrs, id),
-                    ]),
+                let mark = |id, kind| {
+                    self.note_modification();
+                    let aspect = match kind {
+                        Kind::Directory => Aspect::Entries,
+                        _ => Aspect::Content,
+                    };
+                    keys.extend([aspect, Aspect::Attrs].map(|aspect| MarkKey::object(aspect, id)));
                 };
                 underneath::look(&objects, spans, &self.ending, mark).map_err(|why| why.to_string())
             });
@@ -596,7 +597,15 @@ impl Follower {
                 };
                 let said = match &query.question {
                     Question::Digests { block, pieces } => {
-                        Said::Digests(digest::answer(session.objects(), *block, pieces))
+                        // After a failed flush, the page cache can hold data that is not on disk.
+                        let cache = self.identity().and_then(|own| own.state.cache());
+                        let direct = cache == Some(Cache::Lost);
+                        Said::Digests(digest::answer_from(
+                            session.objects(),
+                            direct,
+                            *block,
+                            pieces,
+                        ))
                     }
                     Question::Stats(ids) => Said::Stats(digest::stats(session.objects(), ids)),
                     Question::Marks(from) => self.marks(*from),

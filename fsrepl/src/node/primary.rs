@@ -2,7 +2,7 @@
 
 use super::identity::{Activity, Cache, Identity, Side, boot_id};
 use super::mount::{failed, open_hidden, take_over, unmount, volume};
-use super::options::{Ack, MountOptions, Outcome};
+use super::options::{MountOptions, Outcome};
 use super::out_of_band::{self, OutOfBand};
 use super::over::{Mended, Over, ReadOnlyCover};
 use super::private::PrivateTree;
@@ -90,9 +90,6 @@ fn replicate(
         identity.record_failed_flush(tree);
     }
     let lost_power = identity.lost_power(&boot_id().map_err(|why| failed(&options.dir, why))?);
-    if options.ack == Ack::Disk {
-        identity.state = identity.state.disregard_lost_cache();
-    }
     if lost_power && options.alone {
         tracing::warn!(
             "this machine went down while both replicas were equal: what was acknowledged and not yet flushed may be missing here and be on \

@@ -59,13 +59,9 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> Outcome {
         report.clone(),
     );
     if !spans.is_empty() {
-        let looking = follower.clone();
-        if let Err(why) = std::thread::Builder::new()
-            .name("underneath".into())
-            .spawn(move || looking.look_underneath(&spans, true))
-        {
-            tracing::warn!(%why, "nobody looks for changes made while nobody held the directory");
-        }
+        follower
+            .start_scan(spans)
+            .map_err(|err| failed(&options.dir, err))?;
     }
     stay_covered(&over, tree.path(), &follower, &stop).map_err(|why| failed(&options.dir, why))?;
     let answering = follower.clone();

@@ -146,10 +146,10 @@ impl Shared {
 
     /// Returns this node's role in an in-sync pair.
     fn side(&self) -> Side {
-        if self.options.ack == Ack::Async {
-            Side::AsyncPrimary
-        } else {
-            Side::Primary
+        match self.options.ack {
+            Ack::Async => Side::AsyncPrimary,
+            Ack::Disk => Side::DiskPrimary,
+            Ack::Memory | Ack::Fsync => Side::Primary,
         }
     }
 

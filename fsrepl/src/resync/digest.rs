@@ -171,11 +171,7 @@ fn by_pieces(
 }
 
 /// The secondary's digests of these pieces. What it cannot read may hold anything: the primary will send all of it.
-pub fn answer(objects: &Objects, block: u32, pieces: &[(ObjectId, u64, u32)]) -> Digests {
-    answer_from(objects, false, block, pieces)
-}
-
-/// The same; `direct`: as the disk has it.
+/// With `direct`, the blocks are read from the disk instead of the page cache.
 pub fn answer_from(
     objects: &Objects,
     direct: bool,
@@ -350,8 +346,9 @@ mod tests {
         let id = objects
             .identify(objects.root(), ObjectId::ROOT, c"file", &stat)
             .unwrap();
-        let answers = answer(
+        let answers = answer_from(
             &objects,
+            false,
             block as u32,
             &[
                 (id, 0, 16 << 16),

@@ -275,7 +275,9 @@ fn secondary(input: &[u8]) -> bool {
 
 fn answer_query(objects: &Objects, question: &Question) {
     match question {
-        Question::Digests { block, pieces } => drop(digest::answer(objects, *block, pieces)),
+        Question::Digests { block, pieces } => {
+            drop(digest::answer_from(objects, false, *block, pieces))
+        }
         Question::Blocks {
             direct,
             block,

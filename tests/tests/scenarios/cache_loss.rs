@@ -1,11 +1,13 @@
-//! A pair without a cluster: the primary's file system fails and is mounted again without a reboot.
+//! A pair without a cluster: a file system loses unflushed writes without a reboot.
 
 use crate::LIMIT;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use tests::engine::PATIENCE;
+use tests::engine::{PATIENCE, command};
 use tests::fault_injection::loop_disk::LoopDisk;
+use tests::files::pattern;
+use tests::hosts::Host;
 use tests::lab::{Lab, scenario};
 use tests::pair::Pair;
 use tests::survivors::conflict_copies;
@@ -64,5 +66,46 @@ fn a_cache_loss_just_after_degrading_causes_a_conflict_copy() {
         let copy = conflict_copies(&pair.dir_b).pop().expect("a conflict copy");
         let content = fs::read_to_string(copy.join("unflushed"));
         assert_eq!(content.expect("read the file"), CONTENT);
+    });
+}
+
+/// The secondary's thin-provisioned storage runs out of space. The rejected pages stay in the cache
+/// and look clean.
+#[test]
+fn a_resync_rewrites_what_the_secondary_failed_to_write_back() {
+    scenario("cache-loss-secondary", LIMIT, |lab| {
+        let (a, b) = (lab.host("a"), lab.host("b"));
+        let root = b.dir.display().to_string();
+        let shell =
+            |host: &Host, script: &str| host.run(["sh", "-ec", &format!("cd {root}; {script}")]);
+        shell(
+            &b,
+            "mkdir pool disk; mount -t tmpfs -o size=66m pool pool; truncate -s 64M pool/image
+             mkfs.ext4 -q -b 4096 -E nodiscard,lazy_itable_init=0,lazy_journal_init=0 pool/image
+             fallocate -l 64M pool/image; mount -o loop pool/image disk",
+        );
+        let (dir_a, dir_b) = (a.dir.join("data"), b.dir.join("disk/data"));
+        let mut pair = Pair::on(lab, a, b, dir_a, dir_b);
+        pair.start_with(&["--ack", "memory"]);
+        let content = pattern(4 << 20);
+        fs::write(pair.mounted().join("file"), "").expect("create the file");
+        pair.sync();
+        let mark = pair.primary().mark();
+        shell(
+            &pair.b,
+            "fstrim -m 1M disk; dd if=/dev/zero of=pool/filler bs=4k 2> /dev/null || :",
+        );
+        fs::write(pair.mounted().join("file"), &content).expect("write the file");
+        let _ = command(&pair.a).args(["sync", "pair"]).output();
+        pair.wait_alone_since(mark);
+        shell(&pair.b, "rm pool/filler");
+        pair.wait_in_sync();
+        pair.sync();
+        shell(
+            &pair.b,
+            "dd if=disk/data/file of=on-disk iflag=direct bs=1M",
+        );
+        let on_disk = fs::read(pair.b.dir.join("on-disk")).expect("read the copy");
+        assert!(on_disk == content, "the secondary's disk differs");
     });
 }

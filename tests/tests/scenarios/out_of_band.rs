@@ -133,6 +133,27 @@ fn the_modification_is_remembered_across_a_change_of_role() {
     });
 }
 
+/// The resync of the root directory would remove the new files before the scan has reached them.
+#[test]
+fn files_added_to_a_stopped_secondary_are_preserved_before_the_resync() {
+    scenario("oob-secondary", LIMIT, |lab| {
+        let mut pair = Pair::prepare(lab);
+        populate(&mut pair);
+        let mark = pair.primary().mark();
+        pair.secondary.take().expect("the secondary runs").stop();
+        pair.wait_alone_since(mark);
+        write_files(&pair.mounted(), "primary", &["another"]);
+        wait_for_clock(&pair.b.dir);
+        let paths: Vec<String> = (0..1500).map(|n| format!("new/{n}")).collect();
+        let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
+        write_files(&pair.dir_b, "local", &paths);
+        let edited = Versions::of(&pair.dir_b);
+        pair.secondary_returns();
+        edited.assert_preserved(&pair.dir_b);
+        pair.finish();
+    });
+}
+
 /// Returns a pair whose secondary has no space for a copy of the files that the primary has lost.
 fn with_blocked_resync(lab: &Arc<Lab>) -> Pair {
     let (a, b) = (lab.host("a"), lab.host("b"));

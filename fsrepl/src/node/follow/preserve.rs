@@ -5,12 +5,15 @@ use crate::activity_log::{DirtySet, MarkKey};
 use crate::apply::Exclude;
 use crate::identity::{ConflictCopy, ConflictScope, boot_id};
 use crate::kept::{self, Budget, Provenance};
-use crate::limits::{CONFLICT_COPY_BACKOFF, CONFLICT_COPY_RETRY_SPACE};
+use crate::limits::{CONFLICT_COPY_BACKOFF, CONFLICT_COPY_RETRY_SPACE, OUT_OF_BAND_GRACE};
+use crate::node::underneath::Span;
 use crate::objects::Objects;
 use crate::replica::Compare;
+use crate::replica::secondary::Session;
 use crate::report::Data;
 use std::io;
-use std::time::Instant;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 use uuid::Uuid;
 
 /// The outcome of the latest attempt to make a conflict copy since the pair was last in sync. The
@@ -28,7 +31,61 @@ pub(super) enum CopyAttempt {
     Waived,
 }
 
+/// The progress of the scan for files that were modified while no engine was running.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum StartupScan {
+    #[default]
+    NotRunning,
+    NothingFound,
+    ModificationsFound,
+}
+
 impl Follower {
+    /// Scans for out-of-band modifications in the background, and preserves what it finds.
+    pub fn start_scan(self: &Arc<Follower>, spans: Vec<Span>) -> io::Result<()> {
+        *self.scan.lock() = StartupScan::NothingFound;
+        let follower = self.clone();
+        let scan = move || {
+            follower.look_underneath(&spans, true);
+            *follower.scan.lock() = StartupScan::NotRunning;
+        };
+        let thread = std::thread::Builder::new().name("underneath".into());
+        thread.spawn(scan).map(drop)
+    }
+
+    pub(super) fn note_modification(&self) {
+        let mut scan = self.scan.lock();
+        if *scan == StartupScan::NothingFound {
+            *scan = StartupScan::ModificationsFound;
+        }
+    }
+
+    /// Delays the resync until modified files have been preserved. A scan that has found nothing
+    /// delays it for [`OUT_OF_BAND_GRACE`] at most, so that its cost does not grow with the tree.
+    ///
+    /// # Errors
+    /// The session ended first.
+    pub(super) fn wait_for_scan(&self, session: &Session) -> Result<(), String> {
+        let started = Instant::now();
+        loop {
+            let scan = *self.scan.lock();
+            match scan {
+                StartupScan::NotRunning => return Ok(()),
+                StartupScan::NothingFound if started.elapsed() >= OUT_OF_BAND_GRACE => {
+                    return Ok(());
+                }
+                _ if session.cause().is_some() => {
+                    return Err(
+                        "the scan for files modified out of band has not finished; the \
+                                resync is retried automatically"
+                            .into(),
+                    );
+                }
+                _ => std::thread::sleep(Duration::from_millis(2)),
+            }
+        }
+    }
+
     /// Makes the outstanding conflict copy, if any, and then records that the resync begins.
     ///
     /// # Errors

@@ -217,7 +217,7 @@ impl BulkChannel for Questions<'_> {
         let objects = &there.objects;
         let said = match &query.question {
             Question::Digests { block, pieces } => {
-                Said::Digests(digest::answer(objects, *block, pieces))
+                Said::Digests(digest::answer_from(objects, false, *block, pieces))
             }
             Question::Stats(ids) => Said::Stats(digest::stats(objects, ids)),
             Question::PreserveModified { .. } => return Err("requires an engine".into()),

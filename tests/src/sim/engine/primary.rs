@@ -238,8 +238,13 @@ impl World {
     /// From here on the secondary may have what is acknowledged: recorded before it may record that it has everything.
     fn close_in(&mut self, node: usize) {
         let boot = self.hosts[node].boot_id();
+        let side = if self.config.durable {
+            Side::DiskPrimary
+        } else {
+            Side::Primary
+        };
         let recorded = self.bad.closes_in_unrecorded
-            || self.record(node, |identity| identity.close_in(Side::Primary, boot));
+            || self.record(node, |identity| identity.close_in(side, boot));
         if recorded && let Some(identity) = self.hosts[node].disk.identity.clone() {
             self.tell(node);
             self.mode(node, Mode::Closing);
