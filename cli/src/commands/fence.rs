@@ -38,7 +38,7 @@ pub fn run(args: &FenceArgs, global: &Global) -> Outcome {
         nodes.any(|node| node.node == *name && node.reachable)
     });
     if is_reachable {
-        let hint = "power it off, then run this command on the other node";
+        let hint = "power it off first, then confirm that from the surviving node";
         return Err(fail(FailureKind::Refused, "it is running", hint));
     }
     if !dry_run {

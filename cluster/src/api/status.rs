@@ -219,6 +219,9 @@ pub struct Standing {
     /// With `ack = "fsync"` and `"async"`, while it lasts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub congestion: Option<Lag>,
+    /// On a primary, the number of differences that the last verify found and did not repair.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unrepaired_differences: Option<u64>,
     /// Since when it serves there.
     pub service: Option<Service>,
     /// What its clients would not reach from there, while the other node serves.

@@ -114,6 +114,7 @@ const COMMANDS_ROWS: &[Row] = rows_of![
         "the operator accepts: {word}", "accepted";
     &[Waiting], Promote, NO_WORD_NEEDED => Some(Asking), [Seal, crate::failover::Action::Ask],
         "promoted by the operator: asks {quorum}", "promoting";
+    &[Asking], Promote, NO_WORD_NEEDED => None, [Refuse], "a promotion is already waiting for consent, for the quorum or for fencing", "already_asking";
     &[Waiting, Asking], Promote, ALWAYS => None, [Refuse], "no promotion without a word: what is lost is {word}", "word_needed";
 ];
 

@@ -536,6 +536,16 @@ fn of_module(module: &ModuleStatus, found: &mut Findings) {
             format!("{} of {name} is on no node", address.address),
         );
     }
+    if let Some(count) = module.nodes.iter().find_map(|on| on.unrepaired_differences) {
+        found.warn(
+            "copies_differ",
+            format!(
+                "the copies of {name} differ (differences found by the last verify: {count}), and \
+                 either may be the damaged one; choose the source with `understudy verify {name} \
+                 --repair --source NODE`"
+            ),
+        );
+    }
     let snapshots = [&module.consistent, &module.peer_consistent];
     if let Some(reason) = snapshots
         .into_iter()

@@ -117,7 +117,7 @@ fn what_gave_way_is_not_called_safe() {
     assert!(
         judged(&module)
             .lost
-            .ends_with("They are kept: `understudy kept pg` says where, and how to use them."),
+            .ends_with("a conflict copy: `understudy kept pg` shows where, and how to use it."),
         "{}",
         judged(&module)
     );

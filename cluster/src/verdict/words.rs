@@ -326,7 +326,7 @@ pub fn text(case: Case) -> Text {
             "incomplete",
             "{module} is down: {down}. The copy on {node} was never finished, and cannot be used.",
             "Nothing is lost as long as {peer} comes back.",
-            "Bring {peer} back: {module} starts by itself. If it is gone for good, see what is kept on {node}: `understudy kept {module}`.",
+            "Bring {peer} back: {module} starts by itself. If it is gone for good, restore the pre-resync snapshot with `understudy kept {module} restore --node {node}`, then run `understudy promote {module} --node {node} --accept outdated`.",
         ),
         Case::Split => (
             Critical,

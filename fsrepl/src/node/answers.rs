@@ -144,6 +144,9 @@ fn watch(shared: &Arc<Shared>, seen: u64, patience: Duration) -> View {
             bytes: way.bytes,
             seconds: age.as_secs_f64(),
         }),
+        unrepaired_differences: shared.verify.brief().map_or(0, |verify| {
+            verify.left_count.unwrap_or(verify.difference_count)
+        }),
         role: "primary".into(),
         serving: shared.mounted.load(SeqCst),
         session: shared.primary.attached().is_some(),

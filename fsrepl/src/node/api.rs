@@ -196,6 +196,9 @@ pub struct View {
     /// While more is written than the link or the secondary take, so that whoever writes waits.
     #[serde(default)]
     pub congestion: Option<Lag>,
+    /// Differences that the last verify found and did not repair.
+    #[serde(default)]
+    pub unrepaired_differences: u64,
     /// Why the secondary declines the resync. Unlike `reason`, it does not change between attempts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resync_blocked: Option<String>,

@@ -48,6 +48,7 @@ pub(super) fn begin(
             tracing::warn!(%why, "the verify ended before its end");
         }
         own.end(outcome);
+        shared.status.changed();
     };
     let started = std::thread::Builder::new()
         .name("verify".into())

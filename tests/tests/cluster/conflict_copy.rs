@@ -27,7 +27,7 @@ fn is_intact(path: PathBuf) -> bool {
 
 fn wait_until_blocked(rig: &Rig) {
     rig.site.nodes[1].wait("blocked by the conflict copy", SOON, |shown| {
-        shown.to_string().contains("waive")
+        shown["verdict"]["code"] == "resync_blocked"
     });
     assert!(is_intact(rig.replicas(0)[0].join("unique")));
 }
@@ -68,7 +68,7 @@ fn the_obligation_survives_a_power_cut_and_is_fulfilled_when_there_is_space() {
             let (code, output) = node.try_operate(["status", "--check"]);
             assert_ne!(code, Some(0), "{output}");
             let output = node.try_operate(["status", MODULE]).1;
-            assert!(output.contains("waive"), "{output}");
+            assert!(output.contains("kept ledger waive"), "{output}");
             eprintln!("{output}");
         }
         fs::remove_file(ballast(&rig)).expect("remove the ballast");

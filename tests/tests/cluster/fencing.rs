@@ -161,10 +161,8 @@ fn opposite_primaries_leave_one_survivor_that_the_rebooted_node_does_not_fence()
         let mut site = Site::prepare(lab, setup);
         site.many_first_start(SOON);
         site.wait_all_on(0);
-        site.wait_all("able to hand over", SOON, |shown| {
-            shown["can_fail_over"]["now"] == true
-        });
         let second = name(1);
+        wait_module(&site.nodes[0], &second, "phase", "Prim");
         site.nodes[0].operate(["swap", second.as_str()]);
         wait_module(&site.nodes[1], &second, "phase", "Prim");
         site.wait_all("able to fail over", SOON, |shown| {

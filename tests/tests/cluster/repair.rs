@@ -4,6 +4,7 @@ use crate::{LIMIT, WORK};
 use serde_json::Value;
 use std::fs;
 use std::path::Path;
+use tests::cluster::site::SOON;
 use tests::cluster::{MODULE, Setup, Site};
 use tests::files::{pattern, rot};
 use tests::lab::scenario;
@@ -47,6 +48,11 @@ fn repair_from_the_secondary_swaps_and_loses_nothing() {
         let (code, text) = site.nodes[1].try_operate(["verify", MODULE]);
         assert_eq!(code, Some(5), "{text}");
         assert!(text.contains("--repair --source b"), "{text}");
+        site.nodes[1].wait("aware of the difference", SOON, |shown| {
+            shown["nodes"][0]["unrepaired_differences"].is_u64()
+        });
+        let (code, text) = site.nodes[1].try_operate(["status", "--check"]);
+        assert!(code == Some(1) && text.contains("differ"), "{text}");
         let unknown = ["verify", MODULE, "--repair", "--source", "c"];
         assert_eq!(site.nodes[0].try_operate(unknown).0, Some(2));
         let (code, result) = verify(&site, 0, &["--repair", "--source", "b", "--dry-run"]);

@@ -163,6 +163,20 @@ fn every_kind_of_difference_is_preserved(name: &'static str, arguments: &'static
         let on_a = backing(&pair.a, &pair.dir_a).join("d");
         let on_b = backing(&pair.b, &pair.dir_b).join("d");
 
+        // A running engine assumes that inodes are freed only through its mount. These descriptors
+        // keep the numbers of the removed files from being reused for the new ones.
+        let pinned = [
+            on_a.join("deleted"),
+            on_a.join("rewritten"),
+            on_b.join("type"),
+            on_b.join("link"),
+        ]
+        .map(|path| {
+            let flags = rustix::fs::OFlags::PATH
+                | rustix::fs::OFlags::NOFOLLOW
+                | rustix::fs::OFlags::CLOEXEC;
+            rustix::fs::open(path, flags, rustix::fs::Mode::empty()).expect("open")
+        });
         rot(&on_a.join("content"), 100);
         fs::remove_file(on_a.join("deleted")).expect("remove");
         fs::write(on_a.join("new"), "replaced on the primary").expect("write");
@@ -183,6 +197,7 @@ fn every_kind_of_difference_is_preserved(name: &'static str, arguments: &'static
         rustix::fs::mknodat(rustix::fs::CWD, on_b.join("fifo"), fifo, mode, 0).expect("mkfifo");
         let before = lab.dir.join("before");
         copy_tree(&on_b, &before);
+        drop(pinned);
 
         let (code, text) = run(&pair.a, arguments);
         let expected = if arguments[0] == "verify" { 5 } else { 0 };

@@ -413,6 +413,9 @@ fn snapshot(
         session: Some(machine.view().replication),
         transport: view.and_then(|view| view.transport.clone()),
         congestion: view.and_then(|view| view.congestion),
+        unrepaired_differences: view
+            .map(|view| view.unrepaired_differences)
+            .filter(|count| *count > 0),
         service: serves.then(Service::default),
         engine_version: view.map_or_else(String::new, |view| view.program_version.clone()),
         ..Standing::default()

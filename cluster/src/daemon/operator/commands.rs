@@ -242,15 +242,25 @@ pub fn here(node: &Arc<Node>, request: &Request, order: &Order) -> Result<Follow
             ..follows(words)
         }),
         Ok(Err(Refusal { why, needs })) => {
+            let kept = needs.map(|_| operator::status::local_kept(node, &handle));
+            let has_snapshot = kept
+                .as_ref()
+                .and_then(|kept| kept.consistent.as_ref())
+                .is_some_and(|snapshot| snapshot.reason.is_none());
             let say = |word: Accept| {
+                if word == Accept::Inconsistent && has_snapshot {
+                    // Promoting the inconsistent copy would discard the only usable state.
+                    return format!(
+                        "run `understudy kept {module} restore`, then `understudy promote {module} --accept outdated`"
+                    );
+                }
                 format!(
                     "if that may be lost: `understudy promote {module} --accept {}`",
                     word.word()
                 )
             };
             let cure = needs.map_or_else(|| "see `understudy status`".to_owned(), say);
-            let note = needs
-                .and_then(|_| promotion_note(module, &operator::status::local_kept(node, &handle)));
+            let note = kept.as_ref().and_then(|kept| promotion_note(module, kept));
             let reason = match note {
                 Some(note) => format!("{why}; {note}"),
                 None => why,
