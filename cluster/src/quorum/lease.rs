@@ -91,7 +91,7 @@ pub struct FailoverLease {
 }
 
 impl FailoverLease {
-    /// The pair has just got in sync: the right is here ([`crate::replica::Replica::close_in`]). Or this daemon, the `epoch`th, has found it
+    /// The pair has just got in sync: the right is here ([`crate::replica::Identity::close_in`]). Or this daemon, the `epoch`th, has found it
     /// so: the secondary remembers the numbers of its forerunner, and takes lower ones for late messages.
     pub fn new(
         kind: QuorumKind,

@@ -1,7 +1,7 @@
 //! A secondary's last consistent state: while a resync makes one state of the data into another, what it changes is
 //! saved first (`.understudy/consistent`), so that the old state can be put back when the new one never comes.
 //!
-//! Every change of the tree that an operation of the primary makes passes one of the questions of [`Saver`] before it
+//! Every change of the tree that an operation of the primary makes passes one of the questions of [`crate::objects::Saver`] before it
 //! is made ([`save`]): what was there is in the log ([`log`]), and on the disk, when the question is answered. Objects
 //! that would be gone are moved aside instead. [`rollback`] makes everything that is in the log what it was; it says
 //! what has to be, not what has to be done, so that it can be cut off and begun anew.
