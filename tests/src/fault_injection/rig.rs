@@ -11,7 +11,7 @@ use super::record::list;
 use super::schedule::Transition;
 use crate::cluster::{MODULE, Setup, Site};
 use crate::engine::wait_for;
-use crate::hosts::kill;
+use crate::hosts::{Host, kill};
 use crate::lab::Lab;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -415,14 +415,15 @@ impl Rig {
 
     pub fn shut_down_disk(&mut self, disk: DataDisk) -> Option<()> {
         let (node, device) = self.working_disk(disk)?;
-        device.shut_down(&self.site.nodes[node].host);
+        let host = &self.site.nodes[node].host;
+        between_system_calls(host, || device.shut_down(host));
         self.machines[node].failed_disks.push(disk.directory);
         Some(())
     }
 
     pub fn make_read_only(&mut self, disk: DataDisk) -> Option<()> {
         let (node, device) = self.working_disk(disk)?;
-        device.make_read_only();
+        between_system_calls(&self.site.nodes[node].host, || device.make_read_only());
         self.machines[node].failed_disks.push(disk.directory);
         Some(())
     }
@@ -542,6 +543,37 @@ impl Rig {
             }
         }
     }
+}
+
+/// Runs `fail_disk` while the engines on `host` are stopped.
+///
+/// On plain ext4, an `fdatasync` that overlaps a shutdown can return 0 although its data is lost.
+/// The product cannot detect that, and the checkers would blame it for the loss.
+fn between_system_calls(host: &Host, fail_disk: impl FnOnce()) {
+    let is_stopped = |pid: i32| {
+        let threads = fs::read_dir(format!("/proc/{pid}/task"))
+            .into_iter()
+            .flatten();
+        threads.flatten().all(|thread| {
+            fs::read_to_string(thread.path().join("stat")).map_or(true, |stat| {
+                let state = stat.rsplit(") ").next().unwrap_or_default();
+                state.starts_with(['T', 'Z'])
+            })
+        })
+    };
+    // An engine that another fault has paused stays paused.
+    let engines: Vec<i32> = host
+        .processes()
+        .into_iter()
+        .filter(|(pid, command)| command.contains(" engine ") && !is_stopped(*pid))
+        .map(|(pid, _)| pid)
+        .collect();
+    engines.iter().for_each(|&pid| kill(pid, Signal::STOP));
+    wait_for(STATUS_TIMEOUT, || {
+        engines.iter().all(|&pid| is_stopped(pid)).then_some(())
+    });
+    fail_disk();
+    engines.iter().for_each(|&pid| kill(pid, Signal::CONT));
 }
 
 /// Like [`wait_for`], but at a rate that suits conditions which are expensive to evaluate.
