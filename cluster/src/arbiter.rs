@@ -98,7 +98,7 @@ pub struct Settings {
     pub profile: Profile,
 }
 
-/// What the requester knows about the loss of its peer.
+/// The requester's knowledge of the loss of its peer.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PeerLoss {
     /// The peer may have been lost long ago, without this node having noticed.

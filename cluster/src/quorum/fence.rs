@@ -19,7 +19,7 @@ use std::time::Duration;
 /// The pause between a failed run of the fence agent and the next run on the same node.
 pub const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What a replica needs before it may continue without a peer that does not respond.
+/// The condition under which a replica may continue without a peer that does not respond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Requirement {
     /// Nothing: the peer has durably recorded that it may not be promoted.
@@ -191,7 +191,7 @@ pub enum AttemptState {
     },
 }
 
-/// What a node does about a [`FenceQuery`].
+/// A node's response to a [`FenceQuery`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FenceStep {
     /// Report that the peer is fenced.

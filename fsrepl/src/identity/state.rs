@@ -6,7 +6,7 @@
 use crate::report::Data;
 use serde::{Deserialize, Serialize};
 
-/// What a replica's data is worth, and how it came to be so.
+/// The durable state of a replica: whether its data is complete and current, and its last use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ReplicaState {
@@ -18,7 +18,7 @@ pub enum ReplicaState {
     Outdated(Activity),
 }
 
-/// What a complete copy was last used for.
+/// The most recent use of a complete copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Activity {
@@ -312,7 +312,7 @@ pub enum ConflictCopy {
     NotRequired,
     /// No resync may begin until the copy is on disk.
     Required {
-        /// What must be copied.
+        /// The minimum content of the copy.
         scope: ConflictScope,
         /// The session that created the obligation. The copy's manifest repeats it, so that a copy
         /// finished just before a crash is recognised.

@@ -80,7 +80,7 @@ impl FlushRecord {
     }
 }
 
-/// What to do about the pre-resync snapshot when a session starts.
+/// The action to take on the pre-resync snapshot when a session starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SnapshotPlan {
     /// The directory has never held a complete copy of this replica set.

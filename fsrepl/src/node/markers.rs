@@ -23,7 +23,7 @@ impl Span {
     }
 }
 
-/// What a marker records about its period.
+/// The fact that a marker records about its period.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Marker {
     /// The scan for modifications in this period has not been completed.

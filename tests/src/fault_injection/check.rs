@@ -126,7 +126,7 @@ pub enum Violation {
     NotRecovered(String),
 }
 
-/// What was found on the disks after a round.
+/// The records found on the disks after a round.
 #[derive(Clone, Debug, Default)]
 pub struct Survivors {
     /// The primary's tree.

@@ -67,7 +67,7 @@ impl Options {
     }
 }
 
-/// What a run has actually done.
+/// Statistics of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Statistics {
     pub rounds: u64,

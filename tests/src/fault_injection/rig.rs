@@ -39,7 +39,7 @@ pub enum Traffic {
     Witness { node: usize },
 }
 
-/// What both daemons report about the module; `Null` for a daemon that does not respond.
+/// The module's status on both daemons; `Null` for a daemon that does not respond.
 #[derive(Clone, Debug)]
 pub struct Status(pub [Value; 2]);
 
@@ -72,7 +72,7 @@ impl std::fmt::Display for Status {
     }
 }
 
-/// What a pause has stopped on a node. There is one at a time, because resuming affects the host.
+/// The target of a pause on a node. There is one at a time, because resuming affects the host.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Paused {
     Process(Process),

@@ -295,7 +295,7 @@ fn a_disabled_snapshot_is_reported() {
     });
 }
 
-/// What is left when the primary is lost after a fault during saving.
+/// The secondary's state when the primary is lost after a fault during saving.
 #[derive(Clone, Copy, Debug)]
 enum Outcome {
     /// The session was never recorded, and the tree is unchanged.
