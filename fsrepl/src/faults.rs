@@ -122,6 +122,16 @@ pub fn slow_flush() {
     }
 }
 
+/// `UNDERSTUDY_TEST_SCAN_DELAY=3s`: the scan for out-of-band modifications starts this much later,
+/// as if it had to walk a large tree first.
+pub fn delay_scan() {
+    let delay = asked("UNDERSTUDY_TEST_SCAN_DELAY");
+    if let Some(delay) = delay.and_then(|text| humantime::parse_duration(&text).ok()) {
+        tracing::warn!(?delay, "a test delays the scan");
+        std::thread::sleep(delay);
+    }
+}
+
 /// `UNDERSTUDY_TEST_PROTOCOL_VERSION=N`: this node says that it speaks this protocol version and no other.
 pub fn protocol_version() -> Option<u16> {
     static VERSION: OnceLock<Option<u16>> = OnceLock::new();

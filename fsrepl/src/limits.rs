@@ -79,7 +79,9 @@ pub const RECEIVE_BUFFER: usize = 256 * 1024;
 /// Receive buffer a connection can grow to.
 pub const RECEIVE_BUFFER_MAX: usize = 2 * FRAME_TOTAL;
 /// What an application may say in a handshake.
-pub const HELLO: usize = 16 * 1024;
+pub const HELLO: usize = 32 * 1024;
+/// Dirty regions in a hello: at most 19 bytes each, which leaves half of [`HELLO`] for the rest.
+pub const HELLO_DIRTY_REGIONS: usize = 800;
 /// Words of a refusal sent to the peer.
 pub const REFUSAL: usize = 1024;
 /// Size of a key file.

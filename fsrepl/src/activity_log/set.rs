@@ -496,6 +496,18 @@ impl DirtySet {
         self
     }
 
+    /// Returns a superset with at most `limit` keys, in which no key is finer than an object.
+    /// `limit` must be at least the number of aspects.
+    pub fn coarsened(&self, limit: usize) -> DirtySet {
+        let at = |level: Level| {
+            let keys = self.keys().map(|key| key.at(level.max(key.level())));
+            DirtySet::new(keys, self.birth_floor)
+        };
+        let mut candidates = Level::COARSER.into_iter().map(at);
+        let fitting = candidates.find(|set| set.len() <= limit);
+        fitting.unwrap_or_else(DirtySet::everything)
+    }
+
     /// The marks as they travel ([`DirtySet::from_wire`]).
     pub fn to_wire(&self) -> Vec<(u64, u64)> {
         self.keys.iter().map(|key| (key.base, key.tail)).collect()

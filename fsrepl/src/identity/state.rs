@@ -180,16 +180,11 @@ impl ReplicaState {
     pub fn origin(self) -> Origin {
         match self.activity() {
             Some(Activity::Alone(origin) | Activity::SyncSource(origin)) => origin,
-            Some(Activity::Mirrored(Side::Primary | Side::Secondary, Cache::Intact)) => {
-                Origin::Unflushed
-            }
-            Some(Activity::Mirrored(Side::Primary | Side::Secondary, Cache::Lost)) => {
-                Origin::LostCache
-            }
-            // With `disk` and `async`, the primary has flushed every write that is promised.
-            Some(Activity::Mirrored(..) | Activity::Flushed | Activity::Clean(_)) => {
-                Origin::Complete
-            }
+            Some(
+                Activity::Mirrored(Side::DiskPrimary, _) | Activity::Flushed | Activity::Clean(_),
+            ) => Origin::Complete,
+            Some(Activity::Mirrored(_, Cache::Intact)) => Origin::Unflushed,
+            Some(Activity::Mirrored(_, Cache::Lost)) => Origin::LostCache,
             None => Origin::Forced,
         }
     }
@@ -328,6 +323,9 @@ pub enum ConflictCopy {
 pub enum ConflictScope {
     /// The objects that the local activity log names.
     Changes,
+    /// Also the objects that the sender's activity log names, because the sender has lost
+    /// unflushed writes to them.
+    ChangesOfBoth,
     /// The whole directory, because the local activity log does not name every difference.
     Everything,
 }

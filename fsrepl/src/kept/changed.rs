@@ -169,7 +169,12 @@ impl Walk<'_> {
                 Err(Errno::NOENT) => continue,
                 other => other?,
             };
-            let young = step.new && self.objects.table.by_inode(stat.st_ino).is_none();
+            // After a crash, the table can map a reused inode number to a deleted object.
+            let is_known = || {
+                let id = self.objects.table.by_inode(stat.st_ino);
+                id.is_some_and(|id| self.objects.any_fd(id).is_ok())
+            };
+            let young = step.new && !is_known();
             let kept = young || self.wanted.objects.contains(&stat.st_ino);
             if kept {
                 let to = parents(self.objects.root(), &step.path, keeping)?;

@@ -266,25 +266,23 @@ fn conflict(
         return None;
     }
     let has_all_writes = own.state.has_all_mirrored_writes() && !local.lost_power;
-    let sender_may_lack_writes = match sender.state.origin() {
-        Origin::Complete | Origin::Unflushed => false,
-        Origin::LostCache => has_all_writes,
-        // The operator may also have chosen a disk that was restored from an old image.
-        Origin::Forced => has_all_writes || compare != Compare::Changed,
-    };
-    let may_be_unique = has_diverged
-        || sender_may_lack_writes
+    let origin = sender.state.origin();
+    // The operator may also have chosen a disk that was restored from an old image.
+    let is_overruled = origin == Origin::Forced && (has_all_writes || compare != Compare::Changed);
+    let may_differ_anywhere = has_diverged
+        || is_overruled
         || is_restored(sender, own)
         || own.state.has_unreplicated_writes();
-    if !may_be_unique {
+    // This applies even if the receiver has lost its cache too: the two kernels may have written
+    // back different pages.
+    if !may_differ_anywhere && origin != Origin::LostCache {
         return None;
     }
-    // A secondary's activity log does not name the writes that it received.
-    let is_tracked = compare == Compare::Changed && own.state.role() == Role::Primary;
-    Some(if is_tracked {
-        ConflictScope::Changes
-    } else {
-        ConflictScope::Everything
+    Some(match (compare, own.state.role()) {
+        (Compare::Changed, Role::Primary) => ConflictScope::Changes,
+        // A secondary's activity log does not name the writes that it received.
+        (Compare::Changed, _) if !may_differ_anywhere => ConflictScope::ChangesOfBoth,
+        _ => ConflictScope::Everything,
     })
 }
 
@@ -455,14 +453,20 @@ mod tests {
     }
 
     #[test]
-    fn an_intact_secondary_is_preserved_if_the_primary_started_without_its_cache() {
-        let (mut primary, mut secondary) = pair();
-        primary.state = primary.state.lose_cache();
-        alone(&mut primary);
-        let scope = conflict_of(&primary, &secondary);
-        assert_eq!(scope, Some(ConflictScope::Everything));
-        secondary.state = secondary.state.lose_cache();
-        assert_eq!(conflict_of(&primary, &secondary), None);
+    fn unflushed_writes_are_preserved_if_the_primary_started_without_its_cache() {
+        for side in [Side::Primary, Side::AsyncPrimary] {
+            let (mut primary, mut secondary) = pair();
+            primary.now_in_sync(side, BOOT.into());
+            primary.state = primary.state.lose_cache();
+            alone(&mut primary);
+            let expected = Some(ConflictScope::ChangesOfBoth);
+            assert_eq!(conflict_of(&primary, &secondary), expected);
+            secondary.state = secondary.state.lose_cache();
+            assert_eq!(conflict_of(&primary, &secondary), expected);
+            secondary.counts_no_more();
+            let scope = conflict_of(&primary, &secondary);
+            assert_eq!(scope, Some(ConflictScope::Everything));
+        }
     }
 
     #[test]

@@ -81,7 +81,7 @@ impl From<HandshakeError> for Fault {
 }
 
 /// What a primary says of its run.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Opening {
     /// Of this process.
     pub incarnation: Uuid,
@@ -89,6 +89,8 @@ pub struct Opening {
     pub floor: ObjectId,
     /// Its machine went down while the pair was in sync.
     pub lost_power: bool,
+    /// The activity log, coarsened to fit into the hello.
+    pub dirty: DirtySet,
 }
 
 /// Connects once. `note` records the session on this node's disk; the secondary has done so when it answers.
@@ -107,6 +109,7 @@ pub fn connect(
         lost_power: opening.lost_power,
         exclude: options.exclude.clone(),
         timeout_ms: options.peer_timeout.as_millis() as u64,
+        dirty: opening.dirty.to_wire(),
     };
     let (stream, established) = open(options, Channel::Ordered, &hello)?;
     let senseless = |why| {

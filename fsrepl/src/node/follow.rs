@@ -12,13 +12,13 @@ use super::markers::Marker;
 use super::options::ReceiveOptions;
 use super::registry::Registry;
 use super::status::StatusCell;
-use super::{consistency, rollback, underneath};
-use crate::activity_log::{ActivityLog, Aspect, MarkKey};
+use super::{consistency, out_of_band, rollback, underneath};
+use crate::activity_log::{ActivityLog, DirtySet, MarkKey};
 use crate::apply::Exclude;
 use crate::id::{ObjectId, Stamp};
 use crate::kept::consistent;
 use crate::limits::{LAZY_TIMES, RESYNC_MARKS, SEAL_PATIENCE};
-use crate::objects::{Kind, Lazy, Objects};
+use crate::objects::{Lazy, Objects};
 use crate::op::{self, Answer, Query, Question, Said, kind};
 use crate::places::{PortSlot, Quiet};
 use crate::replica::secondary::{Keeper, Session};
@@ -49,6 +49,8 @@ struct Current {
     timeout: Duration,
     incarnation: Uuid,
     floor: ObjectId,
+    /// The objects that the primary's activity log named when it connected.
+    dirty: DirtySet,
     compare: Compare,
     /// There once the connection is established.
     live: Option<Arc<Session>>,
@@ -367,7 +369,7 @@ impl Follower {
         let (link, receiver) =
             transport::open(stream, self.options.transport, ReaderThread::Fixed)?;
         let objects = self.objects()?;
-        let (timeout, exclude, from, compare) = {
+        let (timeout, exclude, from, compare, sender_dirty) = {
             let current = self.current.lock();
             let Some(current) = current.as_ref() else {
                 return Ok(());
@@ -378,6 +380,7 @@ impl Follower {
                 current.exclude.clone(),
                 current.from,
                 current.compare,
+                current.dirty.clone(),
             )
         };
         let snapshot = rollback::keep_on(&objects, &self.hidden, self.options.keep_budget);
@@ -405,8 +408,8 @@ impl Follower {
         let times = start_times(session.clone())?;
         let reader = FrameReader::new(receiver, established.opener);
         let prepared = snapshot
-            .and_then(|()| self.wait_for_scan(&session))
-            .and_then(|()| self.keep_what_loses(&session, &exclude, compare))
+            .and_then(|()| self.wait_for_scan(&session, compare, &sender_dirty))
+            .and_then(|()| self.keep_what_loses(&session, &exclude, compare, &sender_dirty))
             .and_then(|()| self.preserve_newly_included(&included, &exclude));
         *self.declined.lock() = prepared.clone().err();
         self.status.changed();
@@ -471,11 +474,7 @@ impl Follower {
             .and_then(|objects| {
                 let mark = |id, kind| {
                     self.note_modification();
-                    let aspect = match kind {
-                        Kind::Directory => Aspect::Entries,
-                        _ => Aspect::Content,
-                    };
-                    keys.extend([aspect, Aspect::Attrs].map(|aspect| MarkKey::object(aspect, id)));
+                    keys.extend(out_of_band::keys_of(id, kind));
                 };
                 underneath::look(&objects, spans, &self.ending, mark).map_err(|why| why.to_string())
             });

@@ -9,7 +9,7 @@
 use super::admission::has_data;
 use super::markers::{Marker, Span};
 use super::underneath;
-use crate::activity_log::{ActivityLog, Aspect, MarkKey};
+use crate::activity_log::{ActivityLog, Aspect, DirtySet, MarkKey};
 use crate::apply::HIDDEN;
 use crate::id::{ObjectId, Stamp};
 use crate::limits::{OUT_OF_BAND_GRACE, OUT_OF_BAND_RANGES};
@@ -18,8 +18,8 @@ use crate::objects::{Kind, Objects, credentials};
 use crate::op::{Query, Question, Said};
 use crate::resync::{BulkChannel, Progress};
 use parking_lot::Mutex;
-use rustix::fd::OwnedFd;
-use rustix::fs::{AtFlags, statat};
+use rustix::fd::{AsFd, OwnedFd};
+use rustix::fs::{AtFlags, Stat, fstat, statat};
 use rustix::io::Errno;
 use std::io;
 use std::path::Path;
@@ -52,6 +52,8 @@ pub(super) fn check_emptied(
 pub(super) struct OutOfBand {
     hidden: OwnedFd,
     is_scanning: AtomicBool,
+    /// The periods that the scan looks for.
+    unscanned: Vec<Span>,
     /// Periods with modifications for which the secondary has not made a conflict copy yet.
     modified: Mutex<Vec<Span>>,
 }
@@ -63,6 +65,7 @@ impl OutOfBand {
         Ok(OutOfBand {
             hidden: hidden.try_clone()?,
             is_scanning: AtomicBool::new(!unscanned.is_empty()),
+            unscanned: unscanned.to_vec(),
             modified: Mutex::new(Marker::Modified.list(hidden)?),
         })
     }
@@ -126,19 +129,24 @@ impl OutOfBand {
         Ok(Marker::Modified.add(&self.hidden, spans)?)
     }
 
-    /// Waits for the scan before a resync. A resync that compares everything would replicate every
-    /// modification, so it waits for the end. Any other waits at most [`OUT_OF_BAND_GRACE`], which
-    /// keeps its cost independent of the size of the tree.
+    /// Returns true if the scan is still running and a resync of `dirty` would replicate a
+    /// modification.
+    pub(super) fn affects(&self, objects: &Objects, dirty: &DirtySet) -> bool {
+        self.is_scanning.load(SeqCst) && is_any_modified(objects, dirty, &self.unscanned)
+    }
+
+    /// Waits for the scan before a resync: until its end if `needs_result`, and otherwise at most
+    /// [`OUT_OF_BAND_GRACE`], which keeps the cost independent of the size of the tree.
     pub(super) fn wait_for_scan(
         &self,
-        compares_everything: bool,
+        needs_result: bool,
         progress: &Progress,
         is_connected: impl Fn() -> bool,
     ) {
         let start = Instant::now();
         while self.is_scanning.load(SeqCst)
             && is_connected()
-            && (compares_everything || start.elapsed() < OUT_OF_BAND_GRACE)
+            && (needs_result || start.elapsed() < OUT_OF_BAND_GRACE)
         {
             progress.steps.fetch_add(1, Relaxed);
             std::thread::sleep(Duration::from_millis(2));
@@ -186,8 +194,48 @@ impl OutOfBand {
     }
 }
 
+/// Returns true if an object that a resync of `dirty` examines may have been modified in one of
+/// `spans`. Unlike the scan, this takes time in proportion to that resync.
+pub(super) fn is_any_modified(objects: &Objects, dirty: &DirtySet, spans: &[Span]) -> bool {
+    let is_in_spans = |stat: &Stat| {
+        spans
+            .iter()
+            .any(|span| span.contains(underneath::ctime(stat)))
+    };
+    let check = |id, kind| -> io::Result<bool> {
+        let object = match objects.for_reading(id) {
+            // A deletion shows in the ctime of the parent directory.
+            Err(Errno::STALE | Errno::NOENT) => return Ok(false),
+            other => other?,
+        };
+        let mut is_modified = is_in_spans(&fstat(&*object)?);
+        if kind == Kind::Directory {
+            // Recently created objects have no ID on a returning secondary. The resync finds them
+            // by name, below a dirty directory.
+            crate::kept::walk(object.as_fd(), |dir, name, path| {
+                if is_modified || id == ObjectId::ROOT && path == Path::new(HIDDEN) {
+                    return Ok(false);
+                }
+                let stat = match statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
+                    Err(Errno::NOENT) => return Ok(false),
+                    other => other?,
+                };
+                is_modified = is_in_spans(&stat);
+                let is_directory = Kind::of(stat.st_mode) == Kind::Directory;
+                Ok(is_directory && objects.table.by_inode(stat.st_ino).is_none())
+            })?;
+        }
+        Ok(is_modified)
+    };
+    credentials::as_root();
+    dirty.is_everything()
+        || objects
+            .named_by(dirty)
+            .any(|(id, kind)| check(id, kind).unwrap_or(true))
+}
+
 /// Returns the marks that make a resync compare all of an object.
-fn keys_of(id: ObjectId, kind: Kind) -> [MarkKey; 2] {
+pub(super) fn keys_of(id: ObjectId, kind: Kind) -> [MarkKey; 2] {
     let body = match kind {
         Kind::Directory => Aspect::Entries,
         _ => Aspect::Content,

@@ -13,19 +13,20 @@ use super::stop::{StopSignal, Wake};
 use super::supervise::{self, First, Shared};
 use super::writeback::Writeback;
 use super::{answers, control, privilege, underneath};
-use crate::activity_log::{self, ActivityLog};
+use crate::activity_log::{self, ActivityLog, DirtySet};
 use crate::apply::ReplicationSink;
 use crate::arbiter::AlwaysConsents;
 use crate::event_flag::EventFlag;
 use crate::fuse::{self, Mounted};
 use crate::id::ObjectId;
 use crate::limits::{IDS_SKIPPED, LAZY_TIMES, LEAVE_TIMEOUT, MOUNT_LOOK};
-use crate::objects::Kind;
+use crate::objects::{Kind, Objects};
 use crate::op::kind;
 use crate::replica::primary::{Mode, Primary};
 use crate::report::{Data, EngineEvent, Failure, FailureKind, Reporter, State, StateLine};
 use crossbeam::channel::bounded;
 use parking_lot::Mutex;
+use rustix::fs::{Advice, fadvise};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
@@ -117,6 +118,9 @@ fn replicate(
         .objects
         .settle(&hidden)
         .map_err(|why| failed(&options.dir, why))?;
+    if identity.state.cache() == Some(Cache::Lost) {
+        evict_cached_pages(&volume.objects, &activity_log.dirty());
+    }
     // Ids are never given twice: marks of an earlier run, and handles that clients of file servers hold, speak of the objects of
     // that run. Which ones it gave last, here or on the other node, a crash may have taken with it.
     let next = volume.objects.table.birth_floor().0.max(born.0 + 1);
@@ -153,6 +157,7 @@ fn replicate(
         full_wanted: AtomicBool::new(false),
         incarnation: Uuid::new_v4(),
         lost_power: AtomicBool::new(lost_power),
+        has_failed_flush: AtomicBool::new(false),
         checkpoint_due: EventFlag::default(),
         mounted: AtomicBool::new(false),
         serving: AtomicBool::new(options.alone || options.clustered.is_some()),
@@ -199,6 +204,22 @@ fn replicate(
     outcome
 }
 
+/// Drops the cached pages of the files in `dirty`. After a writeback error, pages that never reached
+/// the disk look clean. Serving them would hide the loss until the next reboot.
+fn evict_cached_pages(objects: &Objects, dirty: &DirtySet) {
+    let files = objects
+        .named_by(dirty)
+        .filter(|(_, kind)| *kind == Kind::File);
+    for (id, _) in files {
+        let evicted = objects
+            .for_reading(id)
+            .and_then(|file| fadvise(&*file, 0, None, Advice::DontNeed));
+        if let Err(err) = evicted {
+            tracing::debug!(%err, %id, "cannot drop the cached pages of a file");
+        }
+    }
+}
+
 /// Marks what was changed while the mount was briefly taken off, and starts a resync. `span` also
 /// covers the application's latest writes, so no conflict copy is requested.
 fn look_underneath(shared: &Arc<Shared>, span: underneath::Span) {
@@ -207,12 +228,8 @@ fn look_underneath(shared: &Arc<Shared>, span: underneath::Span) {
         &[span],
         &shared.ending,
         |id, kind| {
-            let op = shared.activity_log.begin();
-            let marked = op.mark_attrs(id).and_then(|()| match kind {
-                Kind::Directory => op.mark_entries(id),
-                _ => op.mark_extent(id, 0, u64::MAX),
-            });
-            if let Err(why) = marked {
+            let keys = out_of_band::keys_of(id, kind).into_iter();
+            if let Err(why) = shared.activity_log.begin().mark_keys(keys) {
                 tracing::error!(%why, %id, "a change made underneath cannot be marked");
             }
         },

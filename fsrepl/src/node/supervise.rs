@@ -16,8 +16,8 @@ use crate::arbiter::Arbiter;
 use crate::event_flag::EventFlag;
 use crate::id::ObjectId;
 use crate::limits::{
-    BUSY_PATIENCE, CHECKPOINT_NUMBERS, CHECKPOINT_PATIENCE, LAZY_TIMES, RECONNECT_FIRST,
-    RECONNECT_MOST, RESYNC_STUCK_PAUSE, RETRY_IS_NEWS,
+    BUSY_PATIENCE, CHECKPOINT_NUMBERS, CHECKPOINT_PATIENCE, HELLO_DIRTY_REGIONS, LAZY_TIMES,
+    RECONNECT_FIRST, RECONNECT_MOST, RESYNC_STUCK_PAUSE, RETRY_IS_NEWS,
 };
 use crate::objects::Lazy;
 use crate::op::{Op, kind};
@@ -63,6 +63,9 @@ pub(super) struct Shared {
     pub incarnation: Uuid,
     /// This machine went down while the pair was in sync, and the other side has not been seen since.
     pub lost_power: AtomicBool,
+    /// A flush has failed, so the page cache may hold data that is not on disk. A resync sends
+    /// that data to the secondary, but does not write it locally.
+    pub has_failed_flush: AtomicBool,
     /// Rings when a checkpoint is due at once.
     pub checkpoint_due: EventFlag,
     /// The next session compares everything. Set by a verify, after it has preserved what differs.
@@ -95,6 +98,9 @@ impl Shared {
         let mut identity = self.identity.lock();
         let mut next = identity.clone();
         change(&mut next);
+        if self.has_failed_flush.load(SeqCst) {
+            next.state = next.state.lose_cache();
+        }
         next.store(&self.root)?;
         *identity = next;
         drop(identity);
@@ -105,13 +111,14 @@ impl Shared {
     /// Flushes the backing file system.
     ///
     /// The kernel reports a writeback error once and may drop the affected pages, so a later
-    /// success proves nothing. A failure is therefore recorded in the identity, and the activity
-    /// log keeps its entries for the rest of this run.
+    /// success proves nothing. For the rest of this run, the identity therefore records a lost
+    /// cache, even after a resync, and the activity log keeps its entries.
     pub fn flush(&self) -> crate::sys::Sys<()> {
         // A flush that began while the pair was in sync may have missed the last mirrored writes.
         let completes_origin = self.unflushed_generation();
         crate::sys::syncfs(&self.root).inspect_err(|err| {
             tracing::error!(%err, "cannot flush the replicated directory; its unflushed writes may be lost");
+            self.has_failed_flush.store(true, SeqCst);
             self.activity_log.begin().doubt();
             self.identity.lock().record_failed_flush(&self.root);
             self.status.changed();
@@ -204,15 +211,13 @@ impl Shared {
     }
 
     fn opening(&self) -> Opening {
-        let floor = self
-            .activity_log
-            .dirty()
-            .birth_floor
-            .min(self.volume.objects.table.floor());
+        let dirty = self.activity_log.dirty();
+        let floor = dirty.birth_floor.min(self.volume.objects.table.floor());
         Opening {
             incarnation: self.incarnation,
             floor,
             lost_power: self.lost_power.load(SeqCst),
+            dirty: dirty.coarsened(HELLO_DIRTY_REGIONS),
         }
     }
 
@@ -614,12 +619,13 @@ impl Supervisor {
         let is_connected = || shared.primary.attached() == Some(self.epoch);
         // A first copy replaces nothing.
         if compare != Compare::Attributes {
-            let everything = compare == Compare::Content
+            let dirty = shared.activity_log.dirty();
+            let needs_result = compare == Compare::Content
                 || shared.full_wanted.load(SeqCst)
-                || shared.activity_log.dirty().is_everything();
+                || shared.out_of_band.affects(&shared.volume.objects, &dirty);
             shared
                 .out_of_band
-                .wait_for_scan(everything, progress, is_connected);
+                .wait_for_scan(needs_result, progress, is_connected);
         }
         if !is_connected() {
             return Err("the session has ended".into());

@@ -130,6 +130,7 @@ pub fn look(
     stop: &AtomicBool,
     mut mark: impl FnMut(ObjectId, Kind),
 ) -> Sys<Findings> {
+    crate::faults::delay_scan();
     credentials::as_root();
     let mut findings = Findings::default();
     let changed = |stat: &Stat| spans.iter().any(|span| span.contains(ctime(stat)));

@@ -22,6 +22,7 @@ pub use outside::Outside;
 pub use table::Table;
 pub use times::{Lazy, Times, now as times_now};
 
+use crate::activity_log::DirtySet;
 use crate::id::{ObjectId, Stamp};
 use crate::sys::{self, Sys};
 use parking_lot::RwLock;
@@ -190,6 +191,17 @@ impl Objects {
     pub fn close(&self, id: ObjectId) {
         self.table.close(id);
         self.live.remove(id);
+    }
+
+    /// Returns the known objects that `dirty` covers. An object may occur more than once.
+    pub fn named_by(&self, dirty: &DirtySet) -> impl Iterator<Item = (ObjectId, Kind)> {
+        let above_floor = (ObjectId(dirty.birth_floor.0 + 1), ObjectId(u64::MAX));
+        let mut ranges: Vec<_> = dirty.keys().map(|key| key.objects()).collect();
+        ranges.push(above_floor);
+        ranges.sort_unstable();
+        ranges.dedup();
+        let known = |(first, last)| self.table.known_in(first, last);
+        ranges.into_iter().flat_map(known)
     }
 
     /// Some descriptor of the object, good for metadata only.

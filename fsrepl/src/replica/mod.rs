@@ -63,6 +63,9 @@ pub enum Hello {
         exclude: Vec<String>,
         /// Silence after which each side counts the other as lost, in milliseconds.
         timeout_ms: u64,
+        /// A summary of the primary's activity log: the objects that the resync may overwrite.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        dirty: Vec<(u64, u64)>,
     },
     /// The bulk connection of that session.
     Bulk { session: Uuid },

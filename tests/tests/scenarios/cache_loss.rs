@@ -4,7 +4,7 @@ use crate::LIMIT;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use tests::engine::{PATIENCE, command};
+use tests::engine::{PATIENCE, command, wait_for};
 use tests::fault_injection::loop_disk::LoopDisk;
 use tests::files::pattern;
 use tests::hosts::Host;
@@ -16,7 +16,7 @@ const CONTENT: &str = "acknowledged";
 
 /// Returns a pair that is in sync and has a file that neither node has flushed. `exit_at` is the
 /// fault point at which the primary's engine crashes.
-fn with_unflushed_file(lab: &Arc<Lab>, exit_at: &str) -> (Pair, LoopDisk) {
+fn with_unflushed_file(lab: &Arc<Lab>, ack: &str, exit_at: &str) -> (Pair, LoopDisk) {
     let (a, b) = (lab.host("a"), lab.host("b"));
     let disk = LoopDisk::create(a.dir.join("disk"), 64);
     disk.mount(&a);
@@ -24,11 +24,13 @@ fn with_unflushed_file(lab: &Arc<Lab>, exit_at: &str) -> (Pair, LoopDisk) {
     let mut pair = Pair::on(lab, a, b, dir_a, dir_b);
     pair.secondary = Some(pair.receive().spawn());
     pair.secondary().wait_ready();
-    let mount = pair.mount().args(["--ack", "memory"]);
+    let mount = pair.mount().args(["--ack", ack]);
     pair.primary = Some(mount.env("UNDERSTUDY_TEST_FAIL", exit_at).spawn());
     pair.primary().wait_ready();
     pair.wait_in_sync();
     fs::write(pair.mounted().join("unflushed"), CONTENT).expect("write a file");
+    let is_replicated = || fs::read(pair.replica().join("unflushed")).ok()?.pop();
+    wait_for(PATIENCE, is_replicated).expect("the secondary receives the file");
     (pair, disk)
 }
 
@@ -42,7 +44,7 @@ fn remount(pair: &Pair, disk: &LoopDisk) {
 #[test]
 fn a_remounted_primary_does_not_overwrite_the_secondary() {
     scenario("cache-loss", LIMIT, |lab| {
-        let (mut pair, disk) = with_unflushed_file(lab, "");
+        let (mut pair, disk) = with_unflushed_file(lab, "memory", "");
         disk.shut_down(&pair.a);
         pair.primary.take().expect("the primary runs").kill();
         remount(&pair, &disk);
@@ -56,34 +58,106 @@ fn a_remounted_primary_does_not_overwrite_the_secondary() {
 #[test]
 fn a_cache_loss_just_after_degrading_causes_a_conflict_copy() {
     scenario("cache-loss-degraded", LIMIT, |lab| {
-        let (mut pair, disk) = with_unflushed_file(lab, "alone-after-identity:1");
+        let (mut pair, disk) = with_unflushed_file(lab, "memory", "alone-after-identity:1");
         pair.secondary.take().expect("the secondary runs").stop();
         let mut primary = pair.primary.take().expect("the primary runs");
         primary.wait_exit(PATIENCE);
         disk.shut_down(&pair.a);
         remount(&pair, &disk);
         pair.start();
-        let copy = conflict_copies(&pair.dir_b).pop().expect("a conflict copy");
-        let content = fs::read_to_string(copy.join("unflushed"));
-        assert_eq!(content.expect("read the file"), CONTENT);
+        assert_unflushed_file_is_preserved(&pair);
     });
 }
 
-/// The secondary's thin-provisioned storage runs out of space. The rejected pages stay in the cache
-/// and look clean.
+fn assert_unflushed_file_is_preserved(pair: &Pair) {
+    let copy = conflict_copies(&pair.dir_b).pop().expect("a conflict copy");
+    let content = fs::read_to_string(copy.join("unflushed"));
+    assert_eq!(content.expect("read the file"), CONTENT);
+}
+
+/// No acknowledgement promised the file, but the secondary has its only copy.
+#[test]
+fn an_async_primary_without_its_cache_causes_a_conflict_copy() {
+    scenario("cache-loss-async", LIMIT, |lab| {
+        let (mut pair, disk) = with_unflushed_file(lab, "async", "");
+        disk.shut_down(&pair.a);
+        pair.primary.take().expect("the primary runs").kill();
+        remount(&pair, &disk);
+        pair.primary = Some(pair.mount().args(["--ack", "async", "--alone"]).spawn());
+        pair.primary().wait_ready();
+        pair.wait_in_sync();
+        assert_unflushed_file_is_preserved(&pair);
+    });
+}
+
+/// Both nodes crash, and only the secondary's kernel had written the file back.
+#[test]
+fn a_cache_loss_on_both_nodes_causes_a_conflict_copy() {
+    scenario("cache-loss-both", LIMIT, |lab| {
+        let (mut pair, disk) = with_unflushed_file(lab, "memory", "");
+        disk.shut_down(&pair.a);
+        pair.primary.take().expect("the primary runs").kill();
+        pair.secondary.take().expect("the secondary runs").kill();
+        remount(&pair, &disk);
+        let rebooted = pair.receive().env("UNDERSTUDY_TEST_BOOT_ID", "next");
+        pair.secondary = Some(rebooted.spawn());
+        pair.secondary().wait_ready();
+        pair.primary = Some(pair.mount().spawn());
+        pair.primary().wait_ready();
+        pair.wait_in_sync();
+        assert_unflushed_file_is_preserved(&pair);
+    });
+}
+
+/// Mounts an ext4 file system on `disk` whose image is on a tmpfs, `pool`, that [`FILL_POOL`] fills.
+const CREATE_THIN_DISK: &str = "
+    mkdir pool disk; mount -t tmpfs -o size=66m pool pool; truncate -s 64M pool/image
+    mkfs.ext4 -q -b 4096 -E nodiscard,lazy_itable_init=0,lazy_journal_init=0 pool/image
+    fallocate -l 64M pool/image; mount -o loop pool/image disk";
+/// Makes writes to unused blocks fail. The rejected pages stay in the cache and look clean.
+const FILL_POOL: &str = "fstrim -m 1M disk; dd if=/dev/zero of=pool/filler bs=4k 2> /dev/null || :";
+
+fn shell(host: &Host, script: &str) {
+    host.run(["sh", "-ec", &format!("cd {}; {script}", host.dir.display())]);
+}
+
+/// A resync must not make the primary forget that its disk lacks pages that are in its cache.
+#[test]
+fn a_primary_stays_suspect_after_a_writeback_error_and_a_resync() {
+    scenario("cache-loss-primary", LIMIT, |lab| {
+        let (a, b) = (lab.host("a"), lab.host("b"));
+        shell(&a, CREATE_THIN_DISK);
+        let (dir_a, dir_b) = (a.dir.join("disk/data"), b.dir.join("data"));
+        let mut pair = Pair::on(lab, a, b, dir_a, dir_b);
+        pair.start_with(&["--ack", "memory"]);
+        let content = pattern(4 << 20);
+        fs::write(pair.mounted().join("file"), "").expect("create the file");
+        pair.sync();
+        shell(&pair.a, FILL_POOL);
+        fs::write(pair.mounted().join("file"), &content).expect("write the file");
+        let sync = command(&pair.a).args(["sync", "pair"]).output();
+        assert!(!sync.expect("run sync").status.success());
+        shell(&pair.a, "rm pool/filler");
+
+        let mark = pair.primary().mark();
+        pair.secondary.take().expect("the secondary runs").stop();
+        pair.wait_alone_since(mark);
+        pair.secondary = Some(pair.receive().spawn());
+        pair.secondary().wait_ready();
+        pair.wait_in_sync();
+        pair.primary.take().expect("the primary runs").stop();
+        pair.mount().spawn().must_refuse(&["here only"]);
+        let replica = fs::read(pair.replica().join("file")).expect("read the file");
+        assert!(replica == content, "the secondary's copy differs");
+    });
+}
+
+/// The secondary's thin-provisioned storage runs out of space.
 #[test]
 fn a_resync_rewrites_what_the_secondary_failed_to_write_back() {
     scenario("cache-loss-secondary", LIMIT, |lab| {
         let (a, b) = (lab.host("a"), lab.host("b"));
-        let root = b.dir.display().to_string();
-        let shell =
-            |host: &Host, script: &str| host.run(["sh", "-ec", &format!("cd {root}; {script}")]);
-        shell(
-            &b,
-            "mkdir pool disk; mount -t tmpfs -o size=66m pool pool; truncate -s 64M pool/image
-             mkfs.ext4 -q -b 4096 -E nodiscard,lazy_itable_init=0,lazy_journal_init=0 pool/image
-             fallocate -l 64M pool/image; mount -o loop pool/image disk",
-        );
+        shell(&b, CREATE_THIN_DISK);
         let (dir_a, dir_b) = (a.dir.join("data"), b.dir.join("disk/data"));
         let mut pair = Pair::on(lab, a, b, dir_a, dir_b);
         pair.start_with(&["--ack", "memory"]);
@@ -91,10 +165,7 @@ fn a_resync_rewrites_what_the_secondary_failed_to_write_back() {
         fs::write(pair.mounted().join("file"), "").expect("create the file");
         pair.sync();
         let mark = pair.primary().mark();
-        shell(
-            &pair.b,
-            "fstrim -m 1M disk; dd if=/dev/zero of=pool/filler bs=4k 2> /dev/null || :",
-        );
+        shell(&pair.b, FILL_POOL);
         fs::write(pair.mounted().join("file"), &content).expect("write the file");
         let _ = command(&pair.a).args(["sync", "pair"]).output();
         pair.wait_alone_since(mark);

@@ -154,6 +154,52 @@ fn files_added_to_a_stopped_secondary_are_preserved_before_the_resync() {
     });
 }
 
+/// Longer than the time for which a resync waits for a scan that has found nothing.
+const SLOW_SCAN: (&str, &str) = ("UNDERSTUDY_TEST_SCAN_DELAY", "3s");
+
+/// Returns a stopped pair in which `top` is dirty on the primary, so that any resync sends it.
+fn stopped_with_dirty_file(lab: &Arc<Lab>) -> Pair {
+    let mut pair = Pair::prepare(lab);
+    populate(&mut pair);
+    let mark = pair.primary().mark();
+    pair.secondary.take().expect("the secondary runs").stop();
+    pair.wait_alone_since(mark);
+    write_files(&pair.mounted(), "degraded", &["top"]);
+    pair.primary.take().expect("the primary runs").stop();
+    wait_for_clock(&pair.a.dir);
+    pair
+}
+
+fn resync_with_slow_scans(pair: &mut Pair) {
+    pair.secondary = Some(pair.receive().env(SLOW_SCAN.0, SLOW_SCAN.1).spawn());
+    pair.secondary().wait_ready();
+    pair.primary = Some(pair.mount().env(SLOW_SCAN.0, SLOW_SCAN.1).spawn());
+    pair.primary().wait_ready();
+    pair.wait_in_sync();
+}
+
+#[test]
+fn a_slow_scan_protects_the_secondary_from_an_edited_dirty_file() {
+    scenario("oob-slow-primary", LIMIT, |lab| {
+        let mut pair = stopped_with_dirty_file(lab);
+        let good = Versions::of(&pair.dir_b);
+        write_files(&pair.dir_a, "edited", &["top"]);
+        resync_with_slow_scans(&mut pair);
+        good.assert_preserved(&pair.replica());
+    });
+}
+
+#[test]
+fn a_slow_scan_preserves_an_edit_that_the_resync_reverts() {
+    scenario("oob-slow-secondary", LIMIT, |lab| {
+        let mut pair = stopped_with_dirty_file(lab);
+        write_files(&pair.dir_b, "edited", &["top"]);
+        let edited = Versions::of(&pair.dir_b);
+        resync_with_slow_scans(&mut pair);
+        edited.assert_preserved(&pair.replica());
+    });
+}
+
 /// Returns a pair whose secondary has no space for a copy of the files that the primary has lost.
 fn with_blocked_resync(lab: &Arc<Lab>) -> Pair {
     let (a, b) = (lab.host("a"), lab.host("b"));

@@ -2,6 +2,7 @@
 
 use super::super::admission::{Admission, GivesUp, Local, Sender, decide, has_data};
 use super::{Current, Follower};
+use crate::activity_log::DirtySet;
 use crate::apply::{Exclude, read_directory};
 use crate::id::ObjectId;
 use crate::identity::{Cache, Identity, boot_id};
@@ -44,6 +45,7 @@ impl Follower {
                     lost_power,
                     exclude,
                     timeout_ms,
+                    dirty,
                 },
             ) => {
                 // Else the disk may hold the number of a session that was refused, beside the one that runs.
@@ -71,6 +73,7 @@ impl Follower {
                     timeout,
                     incarnation,
                     floor,
+                    dirty: DirtySet::from_wire(dirty, floor),
                     compare,
                     live: None,
                     bulk: None,
@@ -333,12 +336,13 @@ impl Follower {
         session: &Session,
         exclude: &Exclude,
         compare: Compare,
+        sender_dirty: &DirtySet,
     ) -> Result<(), String> {
         kept::move_aside(session.objects().root(), &self.hidden, exclude).map_err(|why| {
             format!("what is in the directory cannot be moved aside ({why}); nothing of it is lost: correct that, or empty the directory yourself")
         })?;
         self.count_kept();
-        self.preserve_conflicts(session.objects(), exclude, compare)
+        self.preserve_conflicts(session.objects(), exclude, compare, sender_dirty)
     }
 
     /// Says of trees that were moved aside how much is in them, beside the copy.

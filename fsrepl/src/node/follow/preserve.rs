@@ -6,6 +6,7 @@ use crate::apply::Exclude;
 use crate::identity::{ConflictCopy, ConflictScope, boot_id};
 use crate::kept::{self, Budget, Provenance};
 use crate::limits::{CONFLICT_COPY_BACKOFF, CONFLICT_COPY_RETRY_SPACE, OUT_OF_BAND_GRACE};
+use crate::node::out_of_band;
 use crate::node::underneath::Span;
 use crate::objects::Objects;
 use crate::replica::Compare;
@@ -32,18 +33,19 @@ pub(super) enum CopyAttempt {
 }
 
 /// The progress of the scan for files that were modified while no engine was running.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Clone, Default)]
 pub(super) enum StartupScan {
     #[default]
     NotRunning,
-    NothingFound,
+    /// It is looking for modifications in these periods.
+    NothingFound(Vec<Span>),
     ModificationsFound,
 }
 
 impl Follower {
     /// Scans for out-of-band modifications in the background, and preserves what it finds.
     pub fn start_scan(self: &Arc<Follower>, spans: Vec<Span>) -> io::Result<()> {
-        *self.scan.lock() = StartupScan::NothingFound;
+        *self.scan.lock() = StartupScan::NothingFound(spans.clone());
         let follower = self.clone();
         let scan = move || {
             follower.look_underneath(&spans, true);
@@ -55,23 +57,39 @@ impl Follower {
 
     pub(super) fn note_modification(&self) {
         let mut scan = self.scan.lock();
-        if *scan == StartupScan::NothingFound {
+        if matches!(*scan, StartupScan::NothingFound(_)) {
             *scan = StartupScan::ModificationsFound;
         }
     }
 
-    /// Delays the resync until modified files have been preserved. A scan that has found nothing
-    /// delays it for [`OUT_OF_BAND_GRACE`] at most, so that its cost does not grow with the tree.
+    /// Delays the resync until modified files have been preserved. If the scan has found nothing
+    /// and the resync would not revert a modification, the delay is at most [`OUT_OF_BAND_GRACE`],
+    /// so that it does not grow with the tree.
     ///
     /// # Errors
     /// The session ended first.
-    pub(super) fn wait_for_scan(&self, session: &Session) -> Result<(), String> {
+    pub(super) fn wait_for_scan(
+        &self,
+        session: &Session,
+        compare: Compare,
+        sender_dirty: &DirtySet,
+    ) -> Result<(), String> {
         let started = Instant::now();
+        let scan = self.scan.lock().clone();
+        let needs_result = match scan {
+            StartupScan::NothingFound(spans) if compare == Compare::Changed => {
+                let dirty = self.activity_log.dirty().union(sender_dirty);
+                out_of_band::is_any_modified(session.objects(), &dirty, &spans)
+            }
+            _ => true,
+        };
         loop {
-            let scan = *self.scan.lock();
+            let scan = self.scan.lock().clone();
             match scan {
                 StartupScan::NotRunning => return Ok(()),
-                StartupScan::NothingFound if started.elapsed() >= OUT_OF_BAND_GRACE => {
+                StartupScan::NothingFound(_)
+                    if !needs_result && started.elapsed() >= OUT_OF_BAND_GRACE =>
+                {
                     return Ok(());
                 }
                 _ if session.cause().is_some() => {
@@ -96,6 +114,7 @@ impl Follower {
         objects: &Objects,
         exclude: &Exclude,
         compare: Compare,
+        sender_dirty: &DirtySet,
     ) -> Result<(), String> {
         let identity = self.identity().ok_or("the replica has no identity")?;
         let fulfilled = identity.conflict_copy;
@@ -106,12 +125,15 @@ impl Follower {
                     session: Some(session),
                     reason: "this node had data that the primary lacks",
                 };
-                // Without common change tracking, the activity log does not name the differences.
-                let is_tracked = scope == ConflictScope::Changes && compare == Compare::Changed;
+                // Without common change tracking, the activity logs do not name the differences.
+                let scope = match compare {
+                    Compare::Changed => scope,
+                    Compare::Attributes | Compare::Content => ConflictScope::Everything,
+                };
                 self.attempt_copy(|| {
-                    self.copy_conflicts(objects, exclude, is_tracked, provenance)
+                    self.copy_conflicts(objects, exclude, scope, sender_dirty, provenance)?;
+                    Ok(crate::faults::step("conflict-copy-made")?)
                 })?;
-                crate::faults::point("conflict-copy-made");
             }
             _ if identity.data() == Data::Inconsistent => return Ok(()),
             // The obligation was waived after this session had been admitted.
@@ -197,25 +219,31 @@ impl Follower {
         &self,
         objects: &Objects,
         exclude: &Exclude,
-        is_tracked: bool,
+        scope: ConflictScope,
+        sender_dirty: &DirtySet,
         provenance: Provenance<'_>,
     ) -> io::Result<()> {
         // The engine may have exited between finishing the copy and recording that.
         let is_done = |tree: &kept::Manifest| {
             (tree.generation, tree.session) == (provenance.generation, provenance.session)
-                && (is_tracked || tree.whole)
+                && (scope != ConflictScope::Everything || tree.whole)
         };
         if kept::list(&self.hidden)?.iter().any(is_done) {
             // The manifest is visible, but the flush of its directory may have failed.
             return Ok(crate::sys::syncfs(&self.hidden)?);
         }
-        let mut dirty = self.activity_log.dirty();
-        if is_tracked && !kept::names_anything(objects, &dirty) {
+        let mut dirty = match scope {
+            ConflictScope::Changes => self.activity_log.dirty(),
+            ConflictScope::ChangesOfBoth => self.activity_log.dirty().union(sender_dirty),
+            ConflictScope::Everything => DirtySet::everything(),
+        };
+        if !kept::names_anything(objects, &dirty) {
             return Ok(());
         }
-        // A complete tree is more useful than single files: an application can start on it.
+        // For a history of its own, a complete tree is more useful than single files, because an
+        // application can start on it. Unflushed writes do not justify that cost at every crash.
         let budget = Budget::of_free_space(&self.root)?;
-        if !is_tracked || kept::fits_whole(objects, &self.hidden, &budget)? {
+        if scope == ConflictScope::Changes && kept::fits_whole(objects, &self.hidden, &budget)? {
             dirty = DirtySet::everything();
         }
         let copy =
