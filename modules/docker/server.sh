@@ -1,4 +1,4 @@
-# Docker: the daemon runs on both nodes; the container, or the Compose project (COMPOSE_FILE), on one.
+# Docker: the daemon runs on both nodes, and the container or Compose project on one.
 # shellcheck shell=sh disable=SC2034
 ENGINE=docker
 COMPOSE_FILE_OF_MODULE=${COMPOSE_FILE_OF_MODULE:-}

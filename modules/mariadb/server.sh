@@ -1,4 +1,4 @@
-# MariaDB: what its programs and units are called.
+# MariaDB: program and unit names.
 # shellcheck shell=sh disable=SC2034
 PRODUCT=MariaDB
 SERVER_PROGRAMS="mariadbd mysqld"

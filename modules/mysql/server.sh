@@ -1,4 +1,4 @@
-# MySQL: what its programs and units are called.
+# MySQL: program and unit names.
 # shellcheck shell=sh disable=SC2034
 PRODUCT=MySQL
 SERVER_PROGRAMS="mysqld"

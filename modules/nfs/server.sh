@@ -1,5 +1,6 @@
-# The kernel's NFS server, NFSv4 only: NFSv3 keeps its locks elsewhere. Its helpers are run here and not as the distribution's
-# units, because what they remember of clients has to move with the data.
+# Functions for the kernel's NFS server. Only NFSv4 is served, because NFSv3 keeps its lock state
+# elsewhere. The helper daemons are started directly instead of through the distribution's units,
+# because their client records must move with the data.
 # Reads NFS_DIRECTORY, NFS_STATE, NFS_CLIENTS, NFS_OPTIONS, NFS_FSID, NFS_GRACE, NFS_THREADS.
 # shellcheck shell=sh
 CHECK_SECONDS=${CHECK_SECONDS:-4}
@@ -9,48 +10,53 @@ NFS_PIPES=${NFS_PIPES:-/run/rpc_pipefs}
 # shellcheck disable=SC2034 # used by start and stop
 NFS_OURS=$APP_RUN/nfsd
 
-# mounted TYPE FOLDER: the kernel's side of a service.
-mounted() {
+# ensure_mounted TYPE DIRECTORY: mounts one of the kernel's NFS control file systems.
+ensure_mounted() {
     mkdir -p "$2" 2> /dev/null
-    mountpoint -q "$2" || mount -t "$1" "$1" "$2" || fail "this kernel has no NFS server (mount -t $1): install the distribution's usual kernel"
+    mountpoint -q "$2" || mount -t "$1" "$1" "$2" || fail "this kernel has no NFS server (mount -t $1): install the distribution's standard kernel"
 }
 
 threads() { cat "$NFS_CONTROL/threads" 2> /dev/null || echo 0; }
 helpers() {
-    launched nfsdcld
-    launched mountd
+    pid_of_launched nfsdcld
+    pid_of_launched mountd
 }
-# By its address (8.1 is port 2049): otherwise rpcinfo asks rpcbind first, which NFSv4 does without.
-answers() { [ "$(threads)" -gt 0 ] && timeout -k 1 "$CHECK_SECONDS" rpcinfo -a 127.0.0.1.8.1 -T tcp 100003 4 > /dev/null 2>&1; }
+# Uses an explicit address (8.1 is port 2049). Otherwise rpcinfo would query rpcbind, which NFSv4
+# does not need.
+is_responding() { [ "$(threads)" -gt 0 ] && timeout -k 1 "$CHECK_SECONDS" rpcinfo -a 127.0.0.1.8.1 -T tcp 100003 4 > /dev/null 2>&1; }
 
-# exported COMMAND...: once for each client, with its name in the way exportfs wants it.
-exported() {
-    nfs_done=0
-    # A list of words; patterns are for exportfs.
+# for_each_export COMMAND...: runs the command once per client, appending CLIENT:DIRECTORY.
+for_each_export() {
+    nfs_status=0
+    # Split the list without globbing: its wildcards are meant for exportfs.
     set -f
     for nfs_client in $NFS_CLIENTS; do
-        "$@" "$nfs_client:$NFS_DIRECTORY" || nfs_done=1
+        "$@" "$nfs_client:$NFS_DIRECTORY" || nfs_status=1
     done
     set +f
-    return $nfs_done
+    return $nfs_status
 }
 
-# Prints the PID of nfsdcld until it has read its list and watches for the kernel's pipe. The kernel waits one second for that,
-# and then goes on without the list: nobody would get his locks back.
-still_reading() {
-    nfs_reader=$(launched nfsdcld)
-    [ -z "$nfs_reader" ] || grep -qs '^inotify' "/proc/$nfs_reader/fdinfo/"* || say "$nfs_reader"
+# Prints the PID of nfsdcld until it has loaded its client records and is watching for the kernel's
+# pipe. The kernel waits only one second for nfsdcld and then continues without the records, so no
+# client could reclaim its locks.
+nfsdcld_loading() {
+    nfs_reader=$(pid_of_launched nfsdcld)
+    [ -z "$nfs_reader" ] || grep -qs '^inotify' "/proc/$nfs_reader/fdinfo/"* || print_line "$nfs_reader"
 }
 
-# Both ends of each client's connection, for `tickle` on the other node.
-note_connections() {
+# Records both endpoints of each client connection, for `tickle` on the other node.
+record_connections() {
     nfs_connections=$(ss -Htn state established sport = :2049 | awk '$3 !~ /^127\./ { print $3, $4 }' | sort)
-    [ "$nfs_connections" = "$(cat "$NFS_STATE/connections" 2> /dev/null)" ] || say "$nfs_connections" > "$NFS_STATE/connections"
+    [ "$nfs_connections" = "$(cat "$NFS_STATE/connections" 2> /dev/null)" ] || print_line "$nfs_connections" > "$NFS_STATE/connections"
 }
 
-# A client whose request had reached the dead host waits in silence, until its lease is due. A stray ACK makes it answer; this
-# kernel knows no such connection and resets it, and the client makes a new one. A living connection takes no harm.
-# Only when the server listens: who is refused waits 3 s. Python comes with nfs-utils.
+# Makes the previous server's clients reconnect. A client whose request reached the failed host
+# would otherwise wait until its lease renewal. An unexpected ACK makes it reply, this kernel resets
+# the unknown connection, and the client reconnects. Live connections are unaffected.
+#
+# Call this only once the server is listening, because a refused client waits 3 s. Python is a
+# dependency of nfs-utils.
 tickle() {
     [ -s "$NFS_STATE/connections" ] || return 0
     timeout -k 1 5 python3 -IS - "$NFS_STATE/connections" << 'END'
@@ -65,8 +71,8 @@ for line in open(sys.argv[1]):
         with socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_TCP) as raw:
             raw.bind((server, 0))
             raw.sendto(head + struct.pack("!HH", -int.from_bytes(summed, "big") % 0xFFFF, 0), (client, 0))
-    except (OSError, ValueError) as why:
+    except (OSError, ValueError) as err:
         if line.strip():
-            print("not told to connect again:", line.strip(), why)
+            print("failed to trigger a reconnect:", line.strip(), err)
 END
 }

@@ -1,4 +1,4 @@
-# Oracle Database, one instance on replicated files.
+# Functions shared by the Oracle Database scripts: a single instance on replicated files.
 # Reads ORACLE_SID, ORACLE_HOME, ORACLE_USER, ORACLE_BASE, ORACLE_LISTENER, ORACLE_UNITS.
 # shellcheck shell=sh
 ORACLE_USER=${ORACLE_USER:-oracle}
@@ -10,33 +10,34 @@ CHECK_SECONDS=${CHECK_SECONDS:-9}
 find_server() {
     [ -n "${ORACLE_SID:-}" ] || fail "ORACLE_SID is not set in [variables] of module.toml"
     [ -n "${ORACLE_HOME:-}" ] || fail "ORACLE_HOME is not set in [variables] of module.toml"
-    must_be_user "$ORACLE_USER"
-    [ -x "$ORACLE_HOME/bin/sqlplus" ] || fail "there is no $ORACLE_HOME/bin/sqlplus on this node: install the same Oracle home here, or correct ORACLE_HOME"
+    require_user "$ORACLE_USER"
+    [ -x "$ORACLE_HOME/bin/sqlplus" ] || fail "$ORACLE_HOME/bin/sqlplus was not found on this node: install the same Oracle home here, or correct ORACLE_HOME"
     export ORACLE_SID ORACLE_HOME
-    # Messages are recognised by their words.
+    # The scripts match English messages.
     export NLS_LANG=AMERICAN_AMERICA.AL32UTF8
 }
 
-# sql SECONDS: runs the statements of its input as SYSDBA; an error of Oracle's is an error.
+# sql SECONDS: runs the statements on standard input as SYSDBA, and fails on any Oracle error.
 sql() {
     sql_seconds=$1
     {
         printf 'WHENEVER SQLERROR EXIT FAILURE\nWHENEVER OSERROR EXIT FAILURE\nSET HEADING OFF FEEDBACK OFF PAGESIZE 0 LINESIZE 4000 TRIMSPOOL ON\n'
         cat
         printf '\nEXIT\n'
-    } | limited "$sql_seconds" "$ORACLE_USER" "$ORACLE_HOME/bin/sqlplus" -S -L / as sysdba
+    } | run_with_timeout "$sql_seconds" "$ORACLE_USER" "$ORACLE_HOME/bin/sqlplus" -S -L / as sysdba
 }
 
-ask() { printf '%s;\n' "$1" | sql "$CHECK_SECONDS"; }
+run_query() { printf '%s;\n' "$1" | sql "$CHECK_SECONDS"; }
 
-# The instance's background processes are named after it; PMON lives as long as the instance. Only those count that run Oracle's own
-# program; `relink` gives that another name while it runs.
+# Prints the PIDs of the instance's background processes, which are named after the SID. PMON runs
+# as long as the instance does. The executable must be `oracle`, or `oracleO`, to which `relink`
+# renames a running one.
 processes() {
-    for ora_pid in $(servers "$(echo /proc/[0-9]*)" "$ORACLE_USER" oracle oracleO); do
+    for ora_pid in $(filter_servers "$(echo /proc/[0-9]*)" "$ORACLE_USER" oracle oracleO); do
         ora_name=
         { IFS= read -r ora_name < "/proc/$ora_pid/comm"; } 2> /dev/null || continue
         case $ora_name in ora_?*_?*) ;; *) continue ;; esac
-        # The kernel cuts names at 15 characters.
+        # The kernel truncates process names to 15 characters.
         if [ "${ora_name#ora_*_}" != "$ORACLE_SID" ]; then
             [ ${#ora_name} -eq 15 ] || continue
             case $ORACLE_SID in "${ora_name#ora_*_}"*) ;; *) continue ;; esac

@@ -1,4 +1,5 @@
-# PostgreSQL: what start, stop and check-sql share. Reads PG_DATA, PG_USER, PG_CONFIG, PG_BIN, PG_UNIT, PG_OPTIONS, PG_CLIENTS.
+# Functions shared by the PostgreSQL scripts.
+# Reads PG_DATA, PG_USER, PG_CONFIG, PG_BIN, PG_UNIT, PG_OPTIONS and PG_CLIENTS.
 # shellcheck shell=sh
 PG_USER=${PG_USER:-postgres}
 PG_CONFIG=${PG_CONFIG:-}
@@ -7,32 +8,33 @@ PG_UNIT=${PG_UNIT:-auto}
 PG_OPTIONS=${PG_OPTIONS:-}
 PG_CLIENTS=${PG_CLIENTS:-}
 CHECK_SECONDS=${CHECK_SECONDS:-4}
-# Read by wait_ready as well.
+# Also read by wait_ready.
 export UNIT_USED=
 
-# What follows from the data directory: version, programs, configuration, unit.
+# Derives the version, programs, configuration file and unit from the data directory.
 find_server() {
-    [ -n "${PG_DATA:-}" ] || fail "PG_DATA is not set: name the data directory in [variables] of module.toml"
+    [ -n "${PG_DATA:-}" ] || fail "PG_DATA is not set: set it to the data directory in [variables] of module.toml"
     pg_real_data=$(real_path "$PG_DATA")
-    # A forced stop needs nothing but the processes, and may find the data cut off.
-    if forced && [ ! -f "$PG_DATA/PG_VERSION" ]; then
-        pg_of_debian=no
+    # A forced stop needs only the processes, and the data directory may be inaccessible.
+    if is_forced_stop && [ ! -f "$PG_DATA/PG_VERSION" ]; then
+        pg_is_debian=no
         find_unit
         return
     fi
-    [ -f "$PG_DATA/PG_VERSION" ] || fail "$PG_DATA holds no PostgreSQL data (no PG_VERSION): create it with initdb, or correct PG_DATA"
-    must_be_user "$PG_USER"
-    pg_version=$(line_of "$PG_USER" 1 "$PG_DATA/PG_VERSION")
-    # It becomes part of paths and of a unit's name.
+    [ -f "$PG_DATA/PG_VERSION" ] || fail "$PG_DATA contains no PostgreSQL data (no PG_VERSION): create it with initdb, or correct PG_DATA"
+    require_user "$PG_USER"
+    pg_version=$(read_line_as "$PG_USER" 1 "$PG_DATA/PG_VERSION")
+    # Validated because the version becomes part of paths and of a unit name.
     case $pg_version in
-        "" | *[!0-9.]* | .*) fail "$PG_DATA/PG_VERSION does not name a version of PostgreSQL" ;;
+        "" | *[!0-9.]* | .*) fail "$PG_DATA/PG_VERSION does not contain a valid PostgreSQL version" ;;
     esac
-    # Debian: /var/lib/postgresql/VERSION/CLUSTER belongs to /etc/postgresql/VERSION/CLUSTER and its instance unit.
+    # On Debian, /var/lib/postgresql/VERSION/CLUSTER is configured in
+    # /etc/postgresql/VERSION/CLUSTER and has its own instance unit.
     pg_cluster=${PG_DATA##*/}
     pg_etc=/etc/postgresql/$pg_version/$pg_cluster
-    pg_of_debian=no
+    pg_is_debian=no
     if [ "$PG_DATA" = "/var/lib/postgresql/$pg_version/$pg_cluster" ] && [ -f "$pg_etc/postgresql.conf" ]; then
-        pg_of_debian=yes
+        pg_is_debian=yes
         [ -n "$PG_CONFIG" ] || PG_CONFIG=$pg_etc/postgresql.conf
     fi
     find_programs
@@ -45,10 +47,10 @@ find_programs() {
             [ -x "$pg_dir/postgres" ] && PG_BIN=$pg_dir
         done
     fi
-    if [ -z "$PG_BIN" ] && has postgres; then
+    if [ -z "$PG_BIN" ] && has_command postgres; then
         PG_BIN=$(dirname "$(command -v postgres)")
     fi
-    [ -x "$PG_BIN/postgres" ] || fail "the programs of PostgreSQL $pg_version are not on this node: install them, or name their directory as PG_BIN"
+    [ -x "$PG_BIN/postgres" ] || fail "PostgreSQL $pg_version is not installed on this node: install it, or set PG_BIN to the directory of its programs"
 }
 
 find_unit() {
@@ -56,7 +58,7 @@ find_unit() {
         none) ;;
         auto)
             pg_version=${pg_version:-$(printf '%s' "$PG_DATA" | sed -n 's/.*\/\([0-9][0-9]*\)\/[^/]*$/\1/p')}
-            if [ "$pg_of_debian" = yes ] || [ "$PG_DATA" = "/var/lib/postgresql/$pg_version/${PG_DATA##*/}" ]; then
+            if [ "$pg_is_debian" = yes ] || [ "$PG_DATA" = "/var/lib/postgresql/$pg_version/${PG_DATA##*/}" ]; then
                 pg_candidates="postgresql@$pg_version-${PG_DATA##*/}.service"
             elif [ "$PG_DATA" = "/var/lib/pgsql/$pg_version/data" ]; then
                 pg_candidates="postgresql-$pg_version.service"
@@ -65,30 +67,30 @@ find_unit() {
             else
                 pg_candidates=
             fi
-            if unit_is_there "$pg_candidates"; then
+            if unit_exists "$pg_candidates"; then
                 UNIT_USED=$pg_candidates
             fi
             ;;
         *)
-            if systemd_runs; then
-                unit_is_there "$PG_UNIT" || fail "systemd knows no unit '$PG_UNIT': correct PG_UNIT, or set it to \"auto\" or \"none\""
+            if systemd_is_running; then
+                unit_exists "$PG_UNIT" || fail "systemd unit '$PG_UNIT' was not found: correct PG_UNIT, or set it to \"auto\" or \"none\""
                 UNIT_USED=$PG_UNIT
             fi
             ;;
     esac
 }
 
-# setting NAME: as the configuration files say, with the server down or up.
+# setting NAME: prints the value from the configuration files, whether or not the server is running.
 setting() {
-    # PG_OPTIONS is a list of words.
-    # shellcheck disable=SC2086 # the setting is a list of words
-    as "$PG_USER" "$PG_BIN/postgres" -D "$PG_DATA" ${PG_CONFIG:+-c "config_file=$PG_CONFIG"} $PG_OPTIONS -C "$1" 2> /dev/null
+    # shellcheck disable=SC2086 # the setting is a space-separated list
+    run_as "$PG_USER" "$PG_BIN/postgres" -D "$PG_DATA" ${PG_CONFIG:+-c "config_file=$PG_CONFIG"} $PG_OPTIONS -C "$1" 2> /dev/null
 }
 
-# pid_file LINE: what the server says of itself: its PID in line 1, port 4, socket directory 5, address 6, state 8.
-pid_file() { line_of "$PG_USER" "$1" "$PG_DATA/postmaster.pid"; }
+# pid_file LINE: prints a line of postmaster.pid. Line 1 is the PID, 4 the port, 5 the socket
+# directory, 6 the listen address and 8 the state.
+pid_file() { read_line_as "$PG_USER" "$1" "$PG_DATA/postmaster.pid"; }
 
-# The postmaster, if the PID file's process is one and works in this directory.
+# Prints the PID from the PID file if that process is a postgres running in this data directory.
 postmaster() {
     pg_pid=$(pid_file 1)
     if is_server "$pg_pid" "$PG_USER" postgres && [ "$(readlink "/proc/$pg_pid/cwd")" = "$pg_real_data" ]; then
@@ -96,20 +98,20 @@ postmaster() {
     fi
 }
 
-# Every process of this server, with a postmaster or without.
-processes() { working_in "$pg_real_data" "$PG_USER" postgres; }
+# Prints the PIDs of all processes of this server, including those that outlived the postmaster.
+processes() { servers_in_directory "$pg_real_data" "$PG_USER" postgres; }
 
-# psql as the database's owner: nothing of a user's own configuration counts.
-ask() {
-    # The socket's directory, or an address when it has no socket.
-    ask_host=$(pid_file 5)
-    ask_port=$(pid_file 4)
-    [ -n "$ask_host" ] || ask_host=$(pid_file 6)
-    case $ask_host in "*" | 0.0.0.0) ask_host=127.0.0.1 ;; "::") ask_host=::1 ;; esac
-    [ -n "$ask_port" ] || {
+# run_query SQL: runs psql as PG_USER, ignoring any psqlrc file.
+run_query() {
+    # Use the socket directory, or the listen address if there is no socket.
+    query_host=$(pid_file 5)
+    query_port=$(pid_file 4)
+    [ -n "$query_host" ] || query_host=$(pid_file 6)
+    case $query_host in "*" | 0.0.0.0) query_host=127.0.0.1 ;; "::") query_host=::1 ;; esac
+    [ -n "$query_port" ] || {
         printf 'the server is not running\n' >&2
         return 1
     }
-    PGCONNECT_TIMEOUT=$CHECK_SECONDS limited "$CHECK_SECONDS" "$PG_USER" "$PG_BIN/psql" -X -q -A -t -w -v ON_ERROR_STOP=1 \
-        -h "$ask_host" -p "$ask_port" -d "${PG_DATABASE:-postgres}" -c "SET statement_timeout = '${CHECK_SECONDS}s'" -c "$1"
+    PGCONNECT_TIMEOUT=$CHECK_SECONDS run_with_timeout "$CHECK_SECONDS" "$PG_USER" "$PG_BIN/psql" -X -q -A -t -w -v ON_ERROR_STOP=1 \
+        -h "$query_host" -p "$query_port" -d "${PG_DATABASE:-postgres}" -c "SET statement_timeout = '${CHECK_SECONDS}s'" -c "$1"
 }

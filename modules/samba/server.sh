@@ -1,19 +1,23 @@
-# Samba's file server. It is run here and not as the distribution's unit, so that it has the same name on both nodes: what Samba
-# remembers of users and itself is kept under that name.
+# Functions for the Samba file server. It is started directly instead of through the distribution's
+# unit, so that it has the same name on both nodes. Samba stores its users and its identity under
+# that name.
 # Reads SMB_CONFIG, SMB_NAME, SMB_DIRECTORY, SMB_OPLOCKS.
 # shellcheck shell=sh
 SMB_CONFIG=${SMB_CONFIG:-/etc/samba/smb.conf}
 CHECK_SECONDS=${CHECK_SECONDS:-4}
 
 processes() {
-    in_session_of smbd smbd
-    # The helpers that it starts when a client asks for names or shares have a session of their own.
-    servers "$(programs "$(echo /proc/[0-9]*)" samba-dcerpcd 'rpcd_*')" root '*'
+    session_pids smbd smbd
+    # The RPC helpers, started when a client looks up names or shares, run in their own session.
+    filter_servers "$(filter_by_program "$(echo /proc/[0-9]*)" samba-dcerpcd 'rpcd_*')" root '*'
 }
 
-# A file and not options, which smbd does not hand on to its helpers: under the node's name they would give users other SIDs than
-# it does, and an ACL would mean nobody. What stands before SMB_CONFIG can be overruled there.
-# Writes go in the order in which they come, so that a copy that was cut off has no holes and can be taken up at its end.
+# Prints the configuration that wraps SMB_CONFIG, which can override the settings before `include`.
+#
+# smbd does not pass command-line options to its helpers, so a file is needed. Under the host name,
+# the helpers would assign users different SIDs than smbd, and ACLs would match no user.
+#
+# Writes are applied in arrival order, so an interrupted copy has no holes and can be resumed.
 configuration() {
     cat << END
 [global]
@@ -26,7 +30,7 @@ netbios name = $SMB_NAME
 END
 }
 
-# setting NAME: as the server reads it.
-setting() { limited "$CHECK_SECONDS" root testparm -s --parameter-name="$1" "$SMB_CONFIG" 2> /dev/null; }
-# The server itself answers, over its own messages: a client would need a user.
-answers() { [ -n "$(launched smbd)" ] && timeout -k 1 "$CHECK_SECONDS" smbcontrol --configfile="$SMB_CONFIG" smbd ping > /dev/null 2>&1; }
+# setting NAME: prints the effective value in SMB_CONFIG.
+setting() { run_with_timeout "$CHECK_SECONDS" root testparm -s --parameter-name="$1" "$SMB_CONFIG" 2> /dev/null; }
+# Uses Samba's internal messaging, because an SMB request would need an account.
+is_responding() { [ -n "$(pid_of_launched smbd)" ] && timeout -k 1 "$CHECK_SECONDS" smbcontrol --configfile="$SMB_CONFIG" smbd ping > /dev/null 2>&1; }

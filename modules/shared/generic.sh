@@ -1,113 +1,118 @@
-# Any application: a unit of systemd (APP_UNIT), or a command that stays in the foreground (APP_COMMAND, as APP_USER).
+# Functions for an arbitrary application: either a systemd unit (APP_UNIT) or a foreground command
+# (APP_COMMAND, run as APP_USER).
 # shellcheck shell=sh
 APP_UNIT=${APP_UNIT:-}
 APP_COMMAND=${APP_COMMAND:-}
 APP_USER=${APP_USER:-root}
 APP_CLEAR=${APP_CLEAR:-}
-# Units that start APP_UNIT by themselves, and a TCP port that is open once the application works; both may be missing.
+# Both optional: units that activate APP_UNIT, and a TCP port that is open once the application is
+# ready.
 APP_TRIGGERS=${APP_TRIGGERS:-}
 APP_PORT=${APP_PORT:-}
-# Read by wait_ready as well.
+# Also read by wait_ready.
 export UNIT_USED=
 
 find_application() {
     if [ -n "$APP_UNIT" ]; then
-        systemd_runs || fail "the module names the unit $APP_UNIT, and systemd does not run here: name a command as APP_COMMAND instead"
-        unit_is_there "$APP_UNIT" || fail "systemd knows no unit '$APP_UNIT' on this node: install the application, or correct APP_UNIT"
+        systemd_is_running || fail "APP_UNIT is set to $APP_UNIT, but systemd is not running on this node: set APP_COMMAND instead"
+        unit_exists "$APP_UNIT" || fail "systemd unit '$APP_UNIT' was not found on this node: install the application, or correct APP_UNIT"
         UNIT_USED=$APP_UNIT
     elif [ -n "$APP_COMMAND" ]; then
-        must_be_user "$APP_USER"
+        require_user "$APP_USER"
     else
-        fail "nothing to start: name a unit as APP_UNIT, or a command as APP_COMMAND, in [variables] of module.toml"
+        fail "no application is configured: set APP_UNIT or APP_COMMAND in [variables] of module.toml"
     fi
 }
 
-# Everything in the session of what was launched, children that a dead parent has left included.
+# Prints the unit if it is active. Without a unit, prints the PIDs in the application's session,
+# including orphans.
 processes() {
     if [ -n "$UNIT_USED" ]; then
         case $(systemctl is-active "$UNIT_USED" 2> /dev/null || :) in
-            active | activating | reloading | deactivating) say "$UNIT_USED" ;;
+            active | activating | reloading | deactivating) print_line "$UNIT_USED" ;;
         esac
     else
-        in_session_of application
+        session_pids application
     fi
 }
 
-runs() {
+is_running() {
     if [ -n "$UNIT_USED" ]; then
         [ "$(systemctl is-active "$UNIT_USED" 2> /dev/null || :)" = active ]
     else
-        [ -n "$(launched application)" ]
+        [ -n "$(pid_of_launched application)" ]
     fi
 }
 
-# works: it runs, and listens where its clients expect it. Many a server is "active" long before.
-works() {
-    runs || return 1
+# Succeeds if the application is running and listens on APP_PORT. Many servers are "active" long
+# before they listen.
+is_ready() {
+    is_running || return 1
     [ -z "$APP_PORT" ] || cat /proc/net/tcp /proc/net/tcp6 2> /dev/null | grep -q ":$(printf %04X "$APP_PORT") [0-9A-F]*:0000 0A "
 }
 
-# triggers start|stop
-triggers() {
+# control_triggers start|stop
+control_triggers() {
     for app_trigger in $APP_TRIGGERS; do
-        systemctl "$1" "$app_trigger" || warn "systemctl $1 $app_trigger failed: systemctl status $app_trigger says why"
+        systemctl "$1" "$app_trigger" || warn "systemctl $1 $app_trigger failed: see 'systemctl status $app_trigger'"
     done
 }
 
-progress() { say "the application is starting${APP_PORT:+ (it does not listen on port $APP_PORT yet)}"; }
+progress() { print_line "the application is starting${APP_PORT:+ (not listening on port $APP_PORT yet)}"; }
 
 start_application() {
     find_application
-    if runs; then
-        say "the application is running already"
+    if is_running; then
+        print_line "the application is already running"
         return
     fi
-    [ -n "$UNIT_USED" ] || killed_within 10 processes || fail "what is left of the last run does not end even by SIGKILL: $(processes | tr '\n' ' ')"
+    [ -n "$UNIT_USED" ] || kill_and_wait 10 processes || fail "processes of the previous run did not exit after SIGKILL: $(processes | tr '\n' ' ')"
     for app_file in $APP_CLEAR; do
-        remove "$app_file"
+        remove_safely "$app_file"
     done
     if [ -n "$UNIT_USED" ]; then
-        # shellcheck disable=SC2086 # the setting is a list of words
-        own_units "$UNIT_USED" $APP_TRIGGERS
-        triggers start
-        say "starting $UNIT_USED"
+        # shellcheck disable=SC2086 # the setting is a space-separated list
+        disable_units "$UNIT_USED" $APP_TRIGGERS
+        control_triggers start
+        print_line "starting $UNIT_USED"
         start_unit "$UNIT_USED"
     else
-        say "starting: $APP_COMMAND"
+        print_line "starting: $APP_COMMAND"
         launch application "$APP_USER" sh -c "exec $APP_COMMAND"
     fi
-    wait_ready "the application" works processes progress
+    wait_ready "the application" is_ready processes progress
 }
 
 stop_application() {
     find_application
-    [ -z "$UNIT_USED" ] || triggers stop
+    [ -z "$UNIT_USED" ] || control_triggers stop
     if [ -z "$(processes)" ]; then
-        say "the application does not run"
+        print_line "the application is not running"
         return
     fi
-    if forced; then say "forcing the application to end"; else say "stopping the application"; fi
+    if is_forced_stop; then print_line "forcing the application to stop"; else print_line "stopping the application"; fi
     if [ -n "$UNIT_USED" ]; then
         stop_unit "$UNIT_USED"
-    elif ! forced; then
+    elif ! is_forced_stop; then
         # shellcheck disable=SC2046 # one argument per process ID
         signal TERM $(processes)
     fi
-    if forced; then
-        killed_within 10 processes || fail "processes do not end even by SIGKILL: $(processes | tr '\n' ' ')"
+    if is_forced_stop; then
+        kill_and_wait 10 processes || fail "processes did not exit after SIGKILL: $(processes | tr '\n' ' ')"
     fi
-    until nobody processes; do
-        sleep "$LOOK"
+    until none_running processes; do
+        sleep "$POLL_INTERVAL"
     done
-    say "the application has stopped"
+    print_line "the application has stopped"
 }
 
-# Reports a process that listens on APP_PORT on all addresses, however it was started. It would receive the clients of the
-# virtual address. With socket activation the listener is systemd, so the port is no evidence.
+# Reports a process that listens on APP_PORT on all addresses, however it was started. It would
+# receive the clients of the virtual IP. With socket activation the listener is systemd, so the port
+# is no evidence.
 probe_port() {
     [ -n "$APP_PORT" ] || return 0
     cat /proc/net/tcp /proc/net/tcp6 2> /dev/null | grep -q " 0*:$(printf %04X "$APP_PORT") 0*:0000 0A " || return 0
-    if [ -n "$APP_UNIT" ] && systemd_runs; then
+    if [ -n "$APP_UNIT" ] && systemd_is_running; then
         case $(systemctl show --property=TriggeredBy --value "$APP_UNIT" 2> /dev/null) in *.socket*) return 0 ;; esac
     fi
     report_running "a process that listens on port $APP_PORT"
@@ -115,5 +120,5 @@ probe_port() {
 
 check_application() {
     find_application
-    runs || fail "the application does not run${UNIT_USED:+ (systemctl status $UNIT_USED)}"
+    is_running || fail "the application is not running${UNIT_USED:+ (systemctl status $UNIT_USED)}"
 }

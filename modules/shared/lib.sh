@@ -1,32 +1,40 @@
-# What every script of a module shares; POSIX sh, read with `.`.
+# Functions shared by all module scripts. POSIX sh; include it with `.`.
 #
-# What must hold: a script ends by itself, says what it does in plain lines (they go to the module's log), leaves no
-# process that holds its output open, and can be called again in any state. It needs no systemd, and uses it where it runs.
+# Every script must:
+# - terminate on its own, and be safe to call again in any state;
+# - report its actions in plain lines, which go to the module's log;
+# - leave no process behind that keeps its output open;
+# - use systemd if it is running, and work without it.
 #
-# Scripts are root; the application's user is not. So whatever that user can write is a stranger's word: files of the data,
-# settings, links, PID files, names of files and processes, answers. What concerns his files is done with his rights (`as`,
-# `line_of`, `found_by`, `empty_directory`, `folder_for`); a process is known by its owner and its program (`servers`); root
-# writes only in folders of its own (`own_run`) and follows no link of his (`remove`); files are read, not run (`value_of`).
+# Scripts run as root, but the application does not. Everything that the application's user controls
+# is untrusted input: data files, settings, symlinks, PID files, file and process names, and server
+# responses. Therefore:
+# - Access that user's files with that user's privileges (`run_as`, `read_line_as`, `find_as`,
+#   `empty_directory`, `create_directory_for`).
+# - Identify a process by its owner and executable (`filter_servers`).
+# - As root, write only to root's directories (`prepare_run_directory`), and never follow that
+#   user's symlinks (`remove_safely`).
+# - Parse files instead of sourcing them (`read_variable`).
 # shellcheck shell=sh
 set -u
-# Whatever the caller's is: where root writes, nobody else may.
+# Files created by root must not be writable by other users, regardless of the caller's umask.
 umask 022
 
 MODULE=${UNDERSTUDY_MODULE:-module}
-# Own files of the application's run; nothing in here outlives a reboot.
+# Runtime files of the application. They do not survive a reboot.
 APP_RUN=${APP_RUN:-/run/understudy-apps/$MODULE}
 APP_LOG=${APP_LOG:-/var/log/understudy-apps/$MODULE.log}
-# `yes`: a dangerous setting or a directory that is not replicated keeps the application from starting.
+# If `yes`, a dangerous setting or an unreplicated directory prevents the application from starting.
 STRICT=${STRICT:-no}
 PROBLEMS=0
-LINE_END='
+NEWLINE='
 '
-# Seconds between two looks, and between two lines of progress.
-LOOK=0.2
+# Seconds between polls, and between progress messages.
+POLL_INTERVAL=0.2
 PROGRESS=${PROGRESS:-5}
 
-say() { printf '%s\n' "$*"; }
-# One line, whatever names are in it.
+print_line() { printf '%s\n' "$*"; }
+# Warnings and errors take exactly one line, even if they quote names that contain newlines.
 warn() { printf 'WARNING: %s' "$*" | tr '\n' ' ' >&2 && echo >&2; }
 fail() {
     printf 'ERROR: %s' "$*" | tr '\n' ' ' >&2
@@ -34,70 +42,74 @@ fail() {
     exit 1
 }
 
-# True when `stop` is called because the first, clean stop took too long.
-forced() { [ "${UNDERSTUDY_FORCE:-0}" = 1 ]; }
+# Succeeds if this is a forced stop, which follows a clean stop that timed out.
+is_forced_stop() { [ "${UNDERSTUDY_FORCE:-0}" = 1 ]; }
 
-has() { command -v "$1" > /dev/null 2>&1; }
+has_command() { command -v "$1" > /dev/null 2>&1; }
 
-# need COMMAND WHAT-TO-DO
-need() { has "$1" || fail "the command '$1' is not there: $2"; }
+# require_command COMMAND HINT
+require_command() { has_command "$1" || fail "command '$1' was not found: $2"; }
 
-systemd_runs() { [ -d /run/systemd/system ] && has systemctl; }
+systemd_is_running() { [ -d /run/systemd/system ] && has_command systemctl; }
 
 now() { date +%s; }
 
-# ---- users -----------------------------------------------------------------------------------------------------------
+# ---- users ---------------------------------------------------------------------------------------
 
-# as USER COMMAND...: becomes the user, without a login session and without leaving a process between. It works in /: the
-# module's folder may be closed to him.
-as() {
+# run_as USER COMMAND...: runs the command as USER, without a login session or an intermediate
+# process. The working directory is /, because USER may have no access to the module's directory.
+run_as() {
     as_user=$1
     shift
     if [ "$(id -un)" = "$as_user" ]; then
         "$@"
-    elif has setpriv; then
+    elif has_command setpriv; then
         (cd / && exec setpriv --reuid="$as_user" --regid="$(id -g "$as_user")" --init-groups -- "$@")
-    elif has runuser; then
+    elif has_command runuser; then
         (cd / && exec runuser -u "$as_user" -- "$@")
     else
-        fail "cannot become user '$as_user': neither setpriv nor runuser is there (install util-linux)"
+        fail "cannot switch to user '$as_user': neither setpriv nor runuser is installed (install util-linux)"
     fi
 }
 
-# limited SECONDS USER COMMAND...: as the user, killed when it takes longer.
-limited() {
+# run_with_timeout SECONDS USER COMMAND...: runs the command as USER and kills it after SECONDS.
+run_with_timeout() {
     limited_seconds=$1
     limited_user=$2
     shift 2
-    as "$limited_user" timeout -k 1 "$limited_seconds" "$@"
+    run_as "$limited_user" timeout -k 1 "$limited_seconds" "$@"
 }
 
-must_be_user() { id -u "$1" > /dev/null 2>&1 || fail "there is no user '$1' on this node: install the application's package here too"; }
+require_user() { id -u "$1" > /dev/null 2>&1 || fail "there is no user '$1' on this node: install the application's package on every node"; }
 
-# ---- what the application's user can write ----------------------------------------------------------------------------
+# ---- files that the application's user can write -------------------------------------------------
 
-# line_of USER NUMBER FILE: one line of his file, read with his rights, so that a link shows nothing that he may not see; for
-# two seconds and four kilobytes, since it may be a pipe that nobody writes to, or have no end.
-line_of() { limited 2 "$1" head -c 4096 -- "$3" 2> /dev/null | sed -n "$2{p;q}"; }
+# read_line_as USER NUMBER FILE: prints one line of FILE. The file is read as USER, so a symlink
+# cannot expose other files. Reading stops after 2 s or 4 KiB, because FILE may be a FIFO without a
+# writer, or endless.
+read_line_as() { run_with_timeout 2 "$1" head -c 4096 -- "$3" 2> /dev/null | sed -n "$2{p;q}"; }
 
-# found_by USER FOLDER TEST...: what he finds there, one path a line. A name with a line end in it would be read as two.
-found_by() {
+# find_as USER DIRECTORY TEST...: runs find as USER and prints one path per line. Names that contain
+# a newline are skipped, because they would be read as two paths.
+find_as() {
     found_user=$1
-    found_in=$2
+    found_directory=$2
     shift 2
-    as "$found_user" find "$found_in" -name "*$LINE_END*" -prune -o \( "$@" \) -print 2> /dev/null
+    run_as "$found_user" find "$found_directory" -name "*$NEWLINE*" -prune -o \( "$@" \) -print 2> /dev/null
 }
 
-# empty_directory USER PATH: removes what is in it, not itself. Nothing happens unless it is a real directory.
+# empty_directory USER PATH: removes the contents of PATH as USER. Does nothing if PATH is a symlink
+# or not a directory.
 empty_directory() {
     if [ -d "$2" ] && [ ! -L "$2" ]; then
-        as "$1" find "$2" -mindepth 1 -delete
+        run_as "$1" find "$2" -mindepth 1 -delete
     fi
 }
 
-# folder_for USER MODE FOLDER: makes a folder for him where it is missing, with his own rights. Only right in /run, where he may
-# not and packages do it at boot, root does: FOLDER must be the module's word there, never that of the application's files.
-folder_for() {
+# create_directory_for USER MODE DIRECTORY: creates a missing directory as USER. A direct child of
+# /run is created by root instead, as packages do at boot, because USER cannot write there. Such a
+# path must come from the module's configuration, never from the application's files.
+create_directory_for() {
     [ ! -d "$3" ] || return 0
     case ${3%/} in
         /run/*/* | /var/run/*/*) ;;
@@ -106,146 +118,155 @@ folder_for() {
             return
             ;;
     esac
-    as "$1" mkdir -p -m "$2" -- "$3"
+    run_as "$1" mkdir -p -m "$2" -- "$3"
 }
 
-# claim_folder USER MODE FOLDER: the same in /tmp and its like, where anybody may have put something under that name before.
-claim_folder() {
+# claim_directory USER MODE DIRECTORY: like create_directory_for, but for world-writable locations
+# such as /tmp, where another user may have taken the name.
+claim_directory() {
     if [ -e "$3" ] || [ -L "$3" ]; then
-        is_folder_of "$1" "$3" || {
-            say "removing $3: it belongs to somebody else"
+        is_directory_of "$1" "$3" || {
+            print_line "removing $3: it is not a directory owned by '$1' or root"
             rm -rf --one-file-system -- "$3"
         }
     fi
-    folder_for "$1" "$2" "$3"
-    is_folder_of "$1" "$3" || fail "$3 has to be a folder of user '$1', and somebody else keeps making it: find out who (ls -ld $3)"
+    create_directory_for "$1" "$2" "$3"
+    is_directory_of "$1" "$3" || fail "$3 must be a directory owned by user '$1', but another user keeps recreating it: check its owner (ls -ld $3)"
 }
 
-# is_folder_of USER PATH: a real one, his or root's.
-is_folder_of() { [ -n "$(find "$2" -maxdepth 0 -type d \( -user "$1" -o -user 0 \) -print 2> /dev/null)" ]; }
+# is_directory_of USER PATH: succeeds if PATH is a directory, not a symlink, owned by USER or root.
+is_directory_of() { [ -n "$(find "$2" -maxdepth 0 -type d \( -user "$1" -o -user 0 \) -print 2> /dev/null)" ]; }
 
-# own_run: APP_RUN is there, and root's alone. What is in one that was not could be anybody's, so it goes.
-own_run() {
-    if [ -L "$APP_RUN" ] || { [ -e "$APP_RUN" ] && ! roots_alone "$APP_RUN"; }; then
+# Ensures that APP_RUN exists and that only root can write to it and to the log directory. An
+# APP_RUN that other users could write is removed first, because its contents are untrusted.
+prepare_run_directory() {
+    if [ -L "$APP_RUN" ] || { [ -e "$APP_RUN" ] && ! only_root_can_write "$APP_RUN"; }; then
         rm -rf -- "$APP_RUN"
     fi
-    own_logs=$(dirname "$APP_LOG")
-    mkdir -p -- "$APP_RUN" "$own_logs" || fail "cannot make $APP_RUN and $own_logs"
-    if [ -L "$APP_LOG" ] || ! roots_alone "$own_logs"; then
-        fail "others than root may write in $own_logs, or $APP_LOG is a link: root would write wherever they like. Name a log in a folder of root's as APP_LOG"
+    log_directory=$(dirname "$APP_LOG")
+    mkdir -p -- "$APP_RUN" "$log_directory" || fail "cannot create $APP_RUN and $log_directory"
+    if [ -L "$APP_LOG" ] || ! only_root_can_write "$log_directory"; then
+        fail "unsafe log file: users other than root can write to $log_directory, or $APP_LOG is a symlink. Set APP_LOG to a file in a directory that only root can write"
     fi
 }
 
-# roots_alone PATH...: nobody but root may write there.
-roots_alone() { [ -z "$(find "$@" -maxdepth 0 \( ! -user "$(id -u)" -o ! -type l -perm /022 \) -print 2>&1)" ]; }
+# only_root_can_write PATH...: succeeds if no other user can write to any of the paths.
+only_root_can_write() { [ -z "$(find "$@" -maxdepth 0 \( ! -user "$(id -u)" -o ! -type l -perm /022 \) -print 2>&1)" ]; }
 
-# must_be_roots FILE: it decides what root runs, so nobody else may write it, or put another in its place.
-must_be_roots() {
-    for roots_path in "$1" "$(real_path "$1")"; do
-        while [ -n "$roots_path" ]; do
-            # In /tmp and its like others cannot replace what is root's.
-            { [ -d "$roots_path" ] && [ -O "$roots_path" ] && [ -k "$roots_path" ]; } || roots_alone "$roots_path" ||
-                fail "$1 decides what root runs, and others than root may write $roots_path: chown root $roots_path; chmod go-w $roots_path"
-            roots_path=${roots_path%/*}
+# require_root_controlled FILE: fails if a user other than root can modify or replace FILE. Use it
+# for files that control commands that run as root.
+require_root_controlled() {
+    for trusted_path in "$1" "$(real_path "$1")"; do
+        while [ -n "$trusted_path" ]; do
+            # In a sticky directory such as /tmp, other users cannot replace root's files.
+            { [ -d "$trusted_path" ] && [ -O "$trusted_path" ] && [ -k "$trusted_path" ]; } || only_root_can_write "$trusted_path" ||
+                fail "$1 controls commands that run as root, but users other than root can write $trusted_path. Run: chown root $trusted_path; chmod go-w $trusted_path"
+            trusted_path=${trusted_path%/*}
         done
     done
 }
 
-# remove PATH: with all that is in it, as root, if it lies where its name says: a link on the way may be the application's.
-remove() {
+# remove_safely PATH: removes PATH recursively as root, unless a parent directory is a symlink,
+# which the application's user may have created.
+remove_safely() {
     remove_path=${1%/}
     case $remove_path in
         /var/run/*) remove_path=${remove_path#/var} ;;
         /var/lock/*) remove_path=/run${remove_path#/var} ;;
         /*) ;;
         *)
-            warn "'$1' is not removed: name it from the root directory on"
+            warn "'$1' was not removed: the path must be absolute"
             return
             ;;
     esac
-    remove_in=${remove_path%/*}
-    [ -d "${remove_in:=/}" ] || return 0
+    remove_parent=${remove_path%/*}
+    [ -d "${remove_parent:=/}" ] || return 0
     (
-        cd -P -- "$remove_in" || exit 0
-        # Wherever this is by now, it is what the name was compared with.
-        if [ "$(pwd -P)" = "$remove_in" ]; then
+        cd -P -- "$remove_parent" || exit 0
+        # The check and the removal both use the working directory, so a rename between them is
+        # harmless.
+        if [ "$(pwd -P)" = "$remove_parent" ]; then
             rm -rf -- "./${remove_path##*/}"
         else
-            warn "$1 is not removed: a link leads to $(pwd -P). Name the place itself"
+            warn "$1 was not removed: a link leads to $(pwd -P). Specify the real path"
         fi
     )
 }
 
-# value_of FILE NAME: what a line NAME=value says, its quotes taken off as a shell does. The file is read, not run.
-value_of() {
+# read_variable FILE NAME: prints the value of the last NAME=value line, with shell quoting removed.
+# The file is parsed, not executed.
+read_variable() {
     sed -n "s/^[[:space:]]*$2=\(.*[^[:space:]]\)[[:space:]]*\$/\1/p" "$1" |
         sed -e '$!d' -e "/^'/{s/^'\(.*\)'\$/\1/;b" -e '}' -e '/^"/{s/^"\(.*\)"$/\1/;s/\\\([$`"\\]\)/\1/g;b' -e '}' -e 's/\\\(.\)/\1/g'
 }
 
-# ---- processes -------------------------------------------------------------------------------------------------------
+# ---- processes -----------------------------------------------------------------------------------
 
-# read_stat PID: sets stat_state, stat_session and stat_since (its start time) from /proc/PID/stat. The name in it may hold
-# blanks, brackets and line ends, so counting begins behind its end, in the last line.
+# read_stat PID: sets stat_state, stat_session and stat_start_time from /proc/PID/stat. The process
+# name may contain spaces, parentheses and newlines, so fields are counted from the end of the name,
+# in the last line.
 read_stat() {
     stat_line=
     { while IFS= read -r stat_part; do stat_line=$stat_part; done < "/proc/$1/stat"; } 2> /dev/null
     [ -n "$stat_line" ] || return 1
-    # The rest is numbers and one letter: splitting is what is wanted.
+    # The remaining fields are numbers and one letter, so word splitting is safe.
     # shellcheck disable=SC2086 # splits the line into its fields
     set -- ${stat_line##*) }
     stat_state=$1
     stat_session=$4
-    stat_since=${20}
+    stat_start_time=${20}
 }
 
-# since PID: its start time, with the number the identity of a process.
-since() { read_stat "$1" && printf '%s\n' "$stat_since"; }
+# process_start_time PID: prints the start time. Together with the PID, it identifies a process.
+process_start_time() { read_stat "$1" && printf '%s\n' "$stat_start_time"; }
 
-# alive PID: it exists and is not a zombie that nobody has collected yet.
-alive() { [ -n "${1:-}" ] && read_stat "$1" && lives; }
+# is_alive PID: succeeds if the process exists and is not a zombie.
+is_alive() { [ -n "${1:-}" ] && read_stat "$1" && stat_is_alive; }
 
-# lives: the same of what was read last.
-lives() { [ "$stat_state" != Z ] && [ "$stat_state" != X ]; }
+# Like is_alive, for the process most recently read by read_stat.
+stat_is_alive() { [ "$stat_state" != Z ] && [ "$stat_state" != X ]; }
 
-# linked LINK PROCESSES TEXT...: those of the processes (/proc/PID, a list of words) whose link reads like one of these. find
-# compares: a path with a line end in it never becomes a line here.
-linked() {
+# filter_by_link LINK PROCESSES PATTERN...: prints the processes (a list of /proc/PID paths) whose
+# LINK target matches a pattern. find does the matching, so a target that contains a newline is
+# never parsed as lines.
+filter_by_link() {
     linked_link=$1
-    linked_of=$2
+    linked_processes=$2
     shift 2
-    [ -n "$linked_of" ] || return 0
-    for linked_text; do
-        set -- "$@" -o -lname "$linked_text"
+    [ -n "$linked_processes" ] || return 0
+    for linked_pattern; do
+        set -- "$@" -o -lname "$linked_pattern"
         shift
     done
     shift
     # shellcheck disable=SC2046,SC2086 # one argument per process directory
-    find $(printf "%s/$linked_link " $linked_of) -maxdepth 0 \( "$@" \) -printf '%p\n' 2> /dev/null | while read -r linked_path; do
+    find $(printf "%s/$linked_link " $linked_processes) -maxdepth 0 \( "$@" \) -printf '%p\n' 2> /dev/null | while read -r linked_path; do
         printf '%s\n' "${linked_path%/"$linked_link"}"
     done
 }
 
-# literally TEXT: as a pattern that only it matches.
-literally() { printf '%s\n' "$1" | sed 's/[][*?\]/\\&/g'; }
+# escape_pattern TEXT: prints a glob pattern that matches only TEXT.
+escape_pattern() { printf '%s\n' "$1" | sed 's/[][*?\]/\\&/g'; }
 
-# programs PROCESSES NAME...: those whose program is a file of one of these names. The process' own name says nothing: everybody
-# can call a process what he likes. A program that was replaced by a newer one is still that one.
-programs() {
-    programs_of=$1
+# filter_by_program PROCESSES NAME...: prints the processes whose executable has one of the names,
+# even if an upgrade has replaced the file. The process name is not used, because any user can set
+# it.
+filter_by_program() {
+    programs_processes=$1
     shift
     for programs_name; do
         set -- "$@" "*/$programs_name" "*/$programs_name (deleted)"
         shift
     done
-    linked exe "$programs_of" "$@"
+    filter_by_link exe "$programs_processes" "$@"
 }
 
-# owned PID UID: by that user, or by root, who starts some servers.
-owned() {
-    { owned_says "$2" < "/proc/$1/status"; } 2> /dev/null
+# is_owned_by PID UID: succeeds if the process belongs to UID or to root, which starts some servers.
+is_owned_by() {
+    { status_has_owner "$2" < "/proc/$1/status"; } 2> /dev/null
 }
 
-owned_says() {
+status_has_owner() {
     while read -r owned_key owned_uid _; do
         if [ "$owned_key" = Uid: ]; then
             [ "$owned_uid" = "$1" ] || [ "$owned_uid" = 0 ]
@@ -255,73 +276,76 @@ owned_says() {
     return 1
 }
 
-# servers PROCESSES USER NAME...: PIDs of those that are his, run one of these programs, and live.
-servers() {
+# filter_servers PROCESSES USER NAME...: prints the PIDs of the live processes that belong to USER
+# (or root) and run one of the named programs.
+filter_servers() {
     servers_uid=$(id -u "$2" 2> /dev/null) || return 0
-    servers_here=
+    servers_found=
     for servers_proc in $1; do
-        # A container has the same paths in a file system of its own; its processes have numbers of their own, too.
-        # shellcheck disable=SC3013 # every sh of Linux has -ef
-        if [ "$servers_proc/ns/pid" -ef /proc/self/ns/pid ] && owned "${servers_proc#/proc/}" "$servers_uid" && alive "${servers_proc#/proc/}"; then
-            servers_here="$servers_here $servers_proc"
+        # Skip other PID namespaces: a container can use the same paths in its own file system.
+        # shellcheck disable=SC3013 # every Linux sh supports -ef
+        if [ "$servers_proc/ns/pid" -ef /proc/self/ns/pid ] && is_owned_by "${servers_proc#/proc/}" "$servers_uid" && is_alive "${servers_proc#/proc/}"; then
+            servers_found="$servers_found $servers_proc"
         fi
     done
     shift 2
-    for servers_proc in $(programs "$servers_here" "$@"); do
+    for servers_proc in $(filter_by_program "$servers_found" "$@"); do
         printf '%s\n' "${servers_proc#/proc/}"
     done
 }
 
-# is_server PID USER NAME...: the PID may be any text.
+# is_server PID USER NAME...: applies filter_servers to one PID, which may be untrusted text.
 is_server() {
     case $1 in "" | *[!0-9]*) return 1 ;; esac
     server_pid=$1
     shift
-    [ -n "$(servers "/proc/$server_pid" "$@")" ]
+    [ -n "$(filter_servers "/proc/$server_pid" "$@")" ]
 }
 
-# working_in DIRECTORY USER NAME...: PIDs of his servers whose working directory it is. Servers that change into their data
-# directory are found by it whatever became of their PID file, their parent and their socket.
-working_in() {
-    working_there=$(linked cwd "$(echo /proc/[0-9]*)" "$(literally "$1")")
+# servers_in_directory DIRECTORY USER NAME...: prints the PIDs of USER's servers with that working
+# directory. This finds a server that runs in its data directory even if its PID file, parent and
+# socket are gone.
+servers_in_directory() {
+    working_processes=$(filter_by_link cwd "$(echo /proc/[0-9]*)" "$(escape_pattern "$1")")
     shift
-    servers "$working_there" "$@"
+    filter_servers "$working_processes" "$@"
 }
 
-# read_launched NAME: sets launched_pid and launched_since as `launch` noted them. Where others could write, nothing is noted.
+# read_launched NAME: sets launched_pid and launched_start_time as recorded by `launch`. Fails if
+# there is no record, or if APP_RUN belongs to another user.
 read_launched() {
     [ -O "$APP_RUN" ] || return 1
-    { read -r launched_pid launched_since < "$APP_RUN/$1.pid"; } 2> /dev/null
+    { read -r launched_pid launched_start_time < "$APP_RUN/$1.pid"; } 2> /dev/null
 }
 
-# in_session_of NAME [PROGRAM...]: PIDs (of these programs, or all) in the session that `launch NAME` made. Workers are found by
-# it when their master was killed.
-in_session_of() {
+# session_pids NAME [PROGRAM...]: prints the PIDs in the session created by `launch NAME`,
+# optionally only those that run one of the programs. This finds workers whose master was killed.
+session_pids() {
     read_launched "$1" || return 0
-    # The number was given to another process: nobody of that session is left.
-    if alive "$launched_pid" && [ "$stat_since" != "$launched_since" ]; then
+    # If the PID has been reused, the session has no members left.
+    if is_alive "$launched_pid" && [ "$stat_start_time" != "$launched_start_time" ]; then
         return 0
     fi
     shift
     session_found=
     for session_proc in /proc/[0-9]*; do
-        if read_stat "${session_proc#/proc/}" && [ "$stat_session" = "$launched_pid" ] && lives; then
+        if read_stat "${session_proc#/proc/}" && [ "$stat_session" = "$launched_pid" ] && stat_is_alive; then
             session_found="$session_found $session_proc"
         fi
     done
     if [ $# -gt 0 ]; then
-        session_found=$(programs "$session_found" "$@")
+        session_found=$(filter_by_program "$session_found" "$@")
     fi
     for session_proc in $session_found; do
         printf '%s\n' "${session_proc#/proc/}"
     done
 }
 
-# real_path PATH: with symbolic links followed. A replicated directory whose file system was cut off answers nothing, and a
-# forced stop has to find its processes all the same.
+# real_path PATH: resolves symlinks, or prints PATH unchanged if that fails. Every access to a
+# fenced replicated directory fails, but a forced stop must still find the processes.
 real_path() { readlink -m -- "$1" 2> /dev/null || printf '%s\n' "$1"; }
 
-# signal SIGNAL PID...: a process that has ended already is no error.
+# signal SIGNAL PID...: sends the signal, ignoring processes that have already exited.
 signal() {
     signal_name=$1
     shift
@@ -330,168 +354,176 @@ signal() {
     done
 }
 
-# nobody COMMAND...: the command, which prints PIDs, prints none. It is asked twice: a process may be born behind one look, by a
-# parent that had ended when the look came to it.
-nobody() { [ -z "$("$@")" ] && [ -z "$("$@")" ]; }
+# none_running COMMAND...: succeeds if the command prints no PIDs. It runs twice, because one scan
+# can miss both a newly forked child and the parent that exits right afterwards.
+none_running() { [ -z "$("$@")" ] && [ -z "$("$@")" ]; }
 
-# ended_within SECONDS COMMAND...: true as soon as there is nobody left of whom the command prints PIDs.
-ended_within() {
-    ended_end=$(($(now) + $1))
+# wait_for_exit SECONDS COMMAND...: waits until the command prints no PIDs. Fails on timeout.
+wait_for_exit() {
+    exit_deadline=$(($(now) + $1))
     shift
-    until nobody "$@"; do
-        [ "$(now)" -lt "$ended_end" ] || return 1
-        sleep "$LOOK"
+    until none_running "$@"; do
+        [ "$(now)" -lt "$exit_deadline" ] || return 1
+        sleep "$POLL_INTERVAL"
     done
 }
 
-# killed_within SECONDS COMMAND...: SIGKILL to all of whom the command prints PIDs, and to those born meanwhile, until nobody is
-# left.
-killed_within() {
-    killed_end=$(($(now) + $1))
+# kill_and_wait SECONDS COMMAND...: sends SIGKILL to the PIDs that the command prints, repeating
+# until it prints none. Fails on timeout.
+kill_and_wait() {
+    kill_deadline=$(($(now) + $1))
     shift
-    until nobody "$@"; do
-        [ "$(now)" -lt "$killed_end" ] || return 1
+    until none_running "$@"; do
+        [ "$(now)" -lt "$kill_deadline" ] || return 1
         # shellcheck disable=SC2046 # one argument per process ID
         signal KILL $("$@")
-        sleep "$LOOK"
+        sleep "$POLL_INTERVAL"
     done
 }
 
-# launch NAME USER COMMAND...: starts a server in the background, in a session of its own and, where systemd runs, in a
-# control group of its own (in the caller's it would end with the caller). USER `root`: the server changes its user itself.
+# launch NAME USER COMMAND...: starts a server in the background in a new session. Under systemd it
+# also gets its own control group, so that it is not terminated with the caller. Pass `root` as USER
+# if the server drops privileges itself.
 launch() {
     launch_name=$1
     launch_user=$2
     shift 2
-    own_run
+    prepare_run_directory
     if [ -e "$APP_LOG" ] && [ "$(stat -c %s "$APP_LOG")" -gt 67108864 ]; then
         mv -f "$APP_LOG" "$APP_LOG.1"
     fi
-    if systemd_runs && has systemd-run; then
+    if systemd_is_running && has_command systemd-run; then
         launch_unit=understudy-app-$MODULE-$launch_name.service
         systemctl reset-failed "$launch_unit" 2> /dev/null || :
-        # When the machine goes down, systemd stops it after understudy, which has stopped it in order by then.
+        # At shutdown, systemd stops this unit after understudy, which has already stopped the
+        # server cleanly.
         systemd-run --quiet --collect --unit="$launch_unit" --uid="$launch_user" --property=KillMode=mixed \
             --slice=understudy-applications.slice --property=Before=understudy.service \
             --property="StandardOutput=append:$APP_LOG" --property="StandardError=append:$APP_LOG" "$@" ||
-            fail "systemd-run did not start $1"
+            fail "systemd-run failed to start $1"
         launch_pid=$(systemctl show --property=MainPID --value "$launch_unit")
     else
-        # The shell becomes the user and then the server: its PID stays.
+        # Each step uses exec, so the server keeps the subshell's PID.
         (
             exec < /dev/null >> "$APP_LOG" 2>&1
             if [ "$(id -un)" = "$launch_user" ]; then
                 exec setsid "$@"
-            elif has setpriv; then
+            elif has_command setpriv; then
                 exec setsid setpriv --reuid="$launch_user" --regid="$(id -g "$launch_user")" --init-groups -- "$@"
             fi
             exec setsid runuser -u "$launch_user" -- "$@"
         ) &
         launch_pid=$!
     fi
-    printf '%s %s\n' "$launch_pid" "$(since "$launch_pid")" > "$APP_RUN/$launch_name.pid"
+    printf '%s %s\n' "$launch_pid" "$(process_start_time "$launch_pid")" > "$APP_RUN/$launch_name.pid"
 }
 
-# launched NAME: prints the PID of what `launch` started if it still lives; a PID that was given to another process since
-# is recognised by its start time.
-launched() {
+# pid_of_launched NAME: prints the PID of the process started by `launch NAME` if it is still alive.
+# PID reuse is detected by the start time.
+pid_of_launched() {
     read_launched "$1" || return 0
-    if alive "$launched_pid" && [ "$stat_since" = "$launched_since" ]; then
+    if is_alive "$launched_pid" && [ "$stat_start_time" = "$launched_start_time" ]; then
         printf '%s\n' "$launched_pid"
     fi
 }
 
-# log_tail: the last lines the server wrote, for a failure's report.
+# log_tail [UNIT]: prints the server's last log lines, for an error report.
 log_tail() {
-    if [ -n "${1:-}" ] && has journalctl; then
+    if [ -n "${1:-}" ] && has_command journalctl; then
         journalctl -u "$1" -n 15 --no-pager -o cat 2> /dev/null || :
     fi
     [ -r "$APP_LOG" ] && tail -n 15 "$APP_LOG"
     return 0
 }
 
-# wait_ready WHAT IS-READY IS-RUNNING PROGRESS: until the command IS-READY succeeds; fails at once when IS-RUNNING prints
-# nothing any more. There is no limit here: recovery takes what it takes, and the module's start_timeout is the limit.
+# wait_ready LABEL IS-READY IS-RUNNING PROGRESS: waits until the command IS-READY succeeds, and
+# fails if IS-RUNNING stops printing anything. Recovery can take arbitrarily long, so the only time
+# limit is the module's start_timeout.
 wait_ready() {
-    wait_since=$(now)
-    wait_last=$wait_since
-    wait_dead=0
+    wait_started=$(now)
+    wait_last=$wait_started
+    wait_misses=0
     until "$2"; do
-        # Between the start and the first look a server may be in the middle of becoming itself: two looks in a row count.
+        # A server can be briefly undetectable while it starts, so fail only after five consecutive
+        # misses.
         if [ -z "$("$3")" ]; then
-            wait_dead=$((wait_dead + 1))
-            if [ "$wait_dead" -ge 5 ]; then
+            wait_misses=$((wait_misses + 1))
+            if [ "$wait_misses" -ge 5 ]; then
                 log_tail "${UNIT_USED:-}" >&2
-                fail "$1 ended while it was starting: its last lines are above (log: $APP_LOG)"
+                fail "$1 exited during startup: its last log lines are above (log: $APP_LOG)"
             fi
         else
-            wait_dead=0
+            wait_misses=0
         fi
         if [ $(($(now) - wait_last)) -ge "$PROGRESS" ]; then
             wait_last=$(now)
-            say "$1 is not ready yet after $((wait_last - wait_since)) s: $("$4")"
+            print_line "$1 is not ready yet after $((wait_last - wait_started)) s: $("$4")"
         fi
-        sleep "$LOOK"
+        sleep "$POLL_INTERVAL"
     done
-    say "$1 is ready after $(($(now) - wait_since)) s"
+    print_line "$1 is ready after $(($(now) - wait_started)) s"
 }
 
-# ---- systemd ---------------------------------------------------------------------------------------------------------
+# ---- systemd -------------------------------------------------------------------------------------
 
-# own_units UNIT...: nobody but understudy may start the application; says how to undo it.
-own_units() {
-    systemd_runs || return 0
-    for own_unit; do
-        case $(systemctl is-enabled "$own_unit" 2> /dev/null || :) in
+# disable_units UNIT...: disables the units so that only understudy starts the application, and logs
+# how to undo this.
+disable_units() {
+    systemd_is_running || return 0
+    for disable_unit; do
+        case $(systemctl is-enabled "$disable_unit" 2> /dev/null || :) in
             enabled)
-                if systemctl disable "$own_unit" > /dev/null 2>&1; then
-                    say "disabled $own_unit, so that only understudy starts it; to undo: systemctl enable $own_unit"
+                if systemctl disable "$disable_unit" > /dev/null 2>&1; then
+                    print_line "disabled $disable_unit, so that only understudy starts it; to undo: systemctl enable $disable_unit"
                 else
-                    warn "could not disable $own_unit: it may start on the secondary at boot; run: systemctl disable $own_unit"
+                    warn "could not disable $disable_unit: it may start on the secondary at boot; run: systemctl disable $disable_unit"
                 fi
                 ;;
         esac
     done
 }
 
-# unit_is_there UNIT
-unit_is_there() { systemd_runs && [ -n "$1" ] && systemctl cat "$1" > /dev/null 2>&1; }
+# unit_exists UNIT
+unit_exists() { systemd_is_running && [ -n "$1" ] && systemctl cat "$1" > /dev/null 2>&1; }
 
-# unit_pid UNIT: its main process, nothing when there is none.
+# unit_pid UNIT: prints the unit's main PID, or nothing if it has none.
 unit_pid() {
     unit_main=$(systemctl show --property=MainPID --value "$1" 2> /dev/null || :)
     [ "${unit_main:-0}" = 0 ] || printf '%s\n' "$unit_main"
 }
 
-# start_unit UNIT: asks for it and does not wait, so that progress can be told.
+# start_unit UNIT: starts the unit without waiting, so that the caller can report progress.
 start_unit() {
     systemctl reset-failed "$1" 2> /dev/null || :
-    systemctl start --no-block "$1" || fail "systemctl start $1 failed: systemctl status $1 says why"
+    systemctl start --no-block "$1" || fail "systemctl start $1 failed: see 'systemctl status $1'"
 }
 
-# stop_unit UNIT: a clean stop, or with force a kill after which systemd does not start it again by itself.
+# stop_unit UNIT: stops the unit cleanly. A forced stop kills it and prevents systemd from
+# restarting it.
 stop_unit() {
-    if forced; then
+    if is_forced_stop; then
         systemctl kill --signal=KILL "$1" 2> /dev/null || :
         systemctl stop --no-block "$1" 2> /dev/null || :
     else
-        systemctl stop "$1" || fail "systemctl stop $1 failed: systemctl status $1 says why"
+        systemctl stop "$1" || fail "systemctl stop $1 failed: see 'systemctl status $1'"
     fi
 }
 
-# ---- probe -----------------------------------------------------------------------------------------------------------
+# ---- probe ---------------------------------------------------------------------------------------
 
-# A mirror's `probe` script must report every instance that its `start` script would accept as already running. The daemon
-# kills such instances before it mounts the replicated directories.
+# A mirror's `probe` script must report every instance that its `start` script would accept as
+# already running. The daemon kills such instances before it mounts the replicated directories.
 
 # report_units UNIT...: reports the systemd units that belong to the application.
-report_units() { for report_unit; do say "unit $report_unit"; done; }
+report_units() { for report_unit; do print_line "unit $report_unit"; done; }
 
-# report_running TEXT: reports a running instance, unless TEXT is empty. The daemon reads only 2 KiB, so the line is short.
-report_running() { [ -z "$1" ] || say "running $(printf '%s' "$1" | tr '\n' ' ' | cut -c 1-100)"; }
+# report_running TEXT: reports a running instance, unless TEXT is empty. The daemon reads only 2
+# KiB, so the line is short.
+report_running() { [ -z "$1" ] || print_line "running $(printf '%s' "$1" | tr '\n' ' ' | cut -c 1-100)"; }
 
-# probe_with FIND LIST: FIND locates the application and may set UNIT_USED; LIST prints its running instances. If FIND fails,
-# nothing is reported, because `start` fails in the same way and explains why.
+# probe_with FIND LIST: FIND locates the application and may set UNIT_USED; LIST prints its running
+# instances. If FIND fails, nothing is reported, because `start` fails in the same way with an
+# explanation.
 probe_with() {
     (
         "$1" > /dev/null 2>&1
@@ -500,9 +532,10 @@ probe_with() {
     ) || :
 }
 
-# ---- directories -----------------------------------------------------------------------------------------------------
+# ---- directories ---------------------------------------------------------------------------------
 
-# The replicated directories, one a line (they come separated by colons or newlines).
+# Prints the replicated directories, one per line. The variable separates them by colons or
+# newlines.
 directories() {
     case ${UNDERSTUDY_DIRECTORIES:-} in
         *"
@@ -511,8 +544,8 @@ directories() {
     esac
 }
 
-# replicated PATH: it lies in a replicated directory, with symbolic links followed.
-replicated() {
+# is_replicated PATH: succeeds if PATH, with symlinks resolved, is in a replicated directory.
+is_replicated() {
     replicated_path=$(real_path "$1")
     directories | {
         while IFS= read -r replicated_dir; do
@@ -526,26 +559,26 @@ replicated() {
     }
 }
 
-# must_be_replicated WHAT PATH: names it when the other node would not have it.
-must_be_replicated() {
-    if ! replicated "$2"; then
-        problem "$1 is in $2, which is not replicated: after a failover it is missing. Add a [[replicate]] table with directory = \"$2\" to the module"
+# check_replicated DESCRIPTION PATH: reports a problem if PATH is not replicated.
+check_replicated() {
+    if ! is_replicated "$2"; then
+        report_problem "$1 is in $2, which is not replicated: it will be missing after a failover. Add a [[replicate]] table with directory = \"$2\" to the module"
     fi
 }
 
-# problem TEXT: something that loses data; counted.
-problem() {
+# report_problem TEXT: warns about a condition that can lose data, and counts it.
+report_problem() {
     warn "$*"
     PROBLEMS=$((PROBLEMS + 1))
 }
 
-# dangerous SETTING VALUE CONSEQUENCE CURE
-dangerous() { problem "DANGEROUS SETTING $1 = $2: $3. Set $4"; }
+# report_dangerous_setting SETTING VALUE CONSEQUENCE FIX
+report_dangerous_setting() { report_problem "DANGEROUS SETTING $1 = $2: $3. To fix this, $4"; }
 
-# end_of_problems: with STRICT = yes a problem keeps the application from starting.
-end_of_problems() {
+# Summarises the reported problems. With STRICT = yes, any problem fails the start.
+summarize_problems() {
     if [ "$PROBLEMS" -gt 0 ] && [ "$STRICT" = yes ]; then
-        fail "$PROBLEMS problem(s) named above, and STRICT = \"yes\": not started. Cure them, or set STRICT = \"no\" in [variables]"
+        fail "application not started: $PROBLEMS problem(s) are listed above, and STRICT = \"yes\". Fix them, or set STRICT = \"no\" in [variables]"
     fi
-    [ "$PROBLEMS" -eq 0 ] || warn "$PROBLEMS problem(s) named above can lose data in a failover; the application runs all the same (STRICT = \"no\")"
+    [ "$PROBLEMS" -eq 0 ] || warn "$PROBLEMS problem(s) listed above can lose data in a failover; continuing because STRICT = \"no\""
 }

@@ -1,105 +1,106 @@
-# nginx and Apache: everything their scripts share. The module's own server.sh says how the programs are called and defines
-# test_configuration, command_line and leave.
+# Functions shared by the nginx and Apache modules. The module's server.sh sets the program names
+# and GRACEFUL_SIGNAL, and defines test_configuration and launch_server.
 # shellcheck shell=sh
 WEB_CONFIG=${WEB_CONFIG:-}
 WEB_UNIT=${WEB_UNIT:-auto}
 WEB_PID_FILE=${WEB_PID_FILE:-}
 CHECK_SECONDS=${CHECK_SECONDS:-4}
 CHECK_URL=${CHECK_URL:-http://127.0.0.1/}
-# Read by wait_ready as well.
+# Also read by wait_ready.
 export UNIT_USED=
 
 find_server() {
-    has "$PROGRAM" || fail "$PRODUCT is not on this node: install it"
+    has_command "$PROGRAM" || fail "$PRODUCT is not installed on this node: install it"
     case $WEB_UNIT in
         none) ;;
         auto)
             for web_unit in $UNITS; do
-                # The unit runs the distribution's configuration.
-                if [ -z "$UNIT_USED" ] && [ -z "$WEB_CONFIG" ] && unit_is_there "$web_unit"; then UNIT_USED=$web_unit; fi
+                # The distribution's unit serves only the default configuration.
+                if [ -z "$UNIT_USED" ] && [ -z "$WEB_CONFIG" ] && unit_exists "$web_unit"; then UNIT_USED=$web_unit; fi
             done
             ;;
         *)
-            if systemd_runs; then
-                unit_is_there "$WEB_UNIT" || fail "systemd knows no unit '$WEB_UNIT': correct WEB_UNIT, or set it to \"auto\" or \"none\""
+            if systemd_is_running; then
+                unit_exists "$WEB_UNIT" || fail "systemd unit '$WEB_UNIT' was not found: correct WEB_UNIT, or set it to \"auto\" or \"none\""
                 UNIT_USED=$WEB_UNIT
             fi
             ;;
     esac
 }
 
-# The master process, then its workers: they outlive a master that was killed, and keep its sockets.
+# Prints the PIDs of the master and its workers. Workers outlive a killed master and keep its
+# sockets open.
 processes() {
     if [ -n "$UNIT_USED" ]; then
         unit_pid "$UNIT_USED"
         return
     fi
-    # shellcheck disable=SC2086 # the setting is a list of words
-    in_session_of web $PROCESS_NAMES
+    # shellcheck disable=SC2086 # the setting is a space-separated list
+    session_pids web $PROCESS_NAMES
 }
 
-master() { if [ -n "$UNIT_USED" ]; then unit_pid "$UNIT_USED"; else launched web; fi; }
+master() { if [ -n "$UNIT_USED" ]; then unit_pid "$UNIT_USED"; else pid_of_launched web; fi; }
 
-# asked URL: any answer of the server counts but 5xx.
-asked() {
-    if has curl; then
+# request_url URL: succeeds on any HTTP response other than 5xx.
+request_url() {
+    if has_command curl; then
         web_code=$(curl --silent --output /dev/null --max-time "$CHECK_SECONDS" --write-out '%{http_code}' "$1") || return 1
-    elif has wget; then
+    elif has_command wget; then
         web_code=$(wget --quiet --server-response --tries=1 --timeout="$CHECK_SECONDS" -O /dev/null "$1" 2>&1 | sed -n 's/^ *HTTP[^ ]* \([0-9]*\).*/\1/p' | tail -n 1)
     else
-        fail "neither curl nor wget is on this node: install one, or use a check of kind \"http\""
+        fail "neither curl nor wget is installed on this node: install one, or use a check of kind \"http\""
     fi
     case ${web_code:-000} in 000 | 5*) return 1 ;; esac
 }
 
-answers() { [ -n "$(master)" ] && asked "$CHECK_URL"; }
+is_responding() { [ -n "$(master)" ] && request_url "$CHECK_URL"; }
 running() {
     if [ -n "$UNIT_USED" ]; then
-        case $(systemctl is-active "$UNIT_USED" 2> /dev/null || :) in active | activating | reloading) say "$UNIT_USED" ;; esac
+        case $(systemctl is-active "$UNIT_USED" 2> /dev/null || :) in active | activating | reloading) print_line "$UNIT_USED" ;; esac
     fi
     master
 }
-progress() { say "no answer from $CHECK_URL yet"; }
+progress() { print_line "no response from $CHECK_URL yet"; }
 
 start_server() {
     find_server
-    # shellcheck disable=SC2086 # the setting is a list of words
-    own_units $UNITS
-    test_configuration || fail "$PRODUCT does not accept its configuration (above): correct it, nothing was started"
+    # shellcheck disable=SC2086 # the setting is a space-separated list
+    disable_units $UNITS
+    test_configuration || fail "$PRODUCT does not accept its configuration (see above) and was not started: correct the configuration"
     if [ -n "$(master)" ]; then
-        say "$PRODUCT is running already"
+        print_line "$PRODUCT is already running"
     else
         # shellcheck disable=SC2046 # one argument per process ID
         signal KILL $(processes)
-        [ -z "$WEB_PID_FILE" ] || remove "$WEB_PID_FILE"
-        say "starting $PRODUCT${UNIT_USED:+ as $UNIT_USED}"
-        if [ -n "$UNIT_USED" ]; then start_unit "$UNIT_USED"; else command_line; fi
+        [ -z "$WEB_PID_FILE" ] || remove_safely "$WEB_PID_FILE"
+        print_line "starting $PRODUCT${UNIT_USED:+ as $UNIT_USED}"
+        if [ -n "$UNIT_USED" ]; then start_unit "$UNIT_USED"; else launch_server; fi
     fi
-    wait_ready "$PRODUCT" answers running progress
+    wait_ready "$PRODUCT" is_responding running progress
 }
 
 stop_server() {
     find_server
     if [ -z "$(processes)" ]; then
         [ -z "$UNIT_USED" ] || stop_unit "$UNIT_USED"
-        say "$PRODUCT does not run"
+        print_line "$PRODUCT is not running"
         exit 0
     fi
-    if forced; then
-        say "forcing $PRODUCT to end"
+    if is_forced_stop; then
+        print_line "forcing $PRODUCT to stop"
         [ -z "$UNIT_USED" ] || stop_unit "$UNIT_USED"
-        killed_within 10 processes || fail "processes do not end even by SIGKILL: $(processes | tr '\n' ' ')"
+        kill_and_wait 10 processes || fail "processes did not exit after SIGKILL: $(processes | tr '\n' ' ')"
     else
-        say "stopping $PRODUCT: requests under way are finished"
-        if [ -n "$UNIT_USED" ]; then stop_unit "$UNIT_USED"; else signal "$LEAVE" "$(master)"; fi
-        until nobody processes; do
-            sleep "$LOOK"
+        print_line "stopping $PRODUCT after the requests in progress"
+        if [ -n "$UNIT_USED" ]; then stop_unit "$UNIT_USED"; else signal "$GRACEFUL_SIGNAL" "$(master)"; fi
+        until none_running processes; do
+            sleep "$POLL_INTERVAL"
         done
     fi
-    say "$PRODUCT has stopped"
+    print_line "$PRODUCT has stopped"
 }
 
 check_http() {
     find_server
-    asked "$CHECK_URL" || fail "$PRODUCT: $CHECK_URL answered ${web_code:-nothing} within $CHECK_SECONDS s"
+    request_url "$CHECK_URL" || fail "$PRODUCT: the request for $CHECK_URL failed (HTTP status: ${web_code:-none}, timeout: $CHECK_SECONDS s)"
 }

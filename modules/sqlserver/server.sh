@@ -1,4 +1,4 @@
-# SQL Server for Linux, one instance on replicated files.
+# Functions shared by the scripts for SQL Server on Linux: a single instance on replicated files.
 # Reads MSSQL_DATA, MSSQL_USER, MSSQL_LOGIN, MSSQL_UNIT, MSSQL_SERVER, MSSQL_ADDRESS.
 # shellcheck shell=sh
 MSSQL_DATA=${MSSQL_DATA:-/var/opt/mssql}
@@ -8,42 +8,42 @@ MSSQL_UNIT=${MSSQL_UNIT:-auto}
 MSSQL_SERVER=${MSSQL_SERVER:-/opt/mssql/bin/sqlservr}
 MSSQL_ADDRESS=${MSSQL_ADDRESS:-127.0.0.1,1433}
 CHECK_SECONDS=${CHECK_SECONDS:-4}
-# Read by wait_ready as well.
+# Also read by wait_ready.
 export UNIT_USED=
 
 find_server() {
-    must_be_user "$MSSQL_USER"
-    [ -x "$MSSQL_SERVER" ] || fail "there is no $MSSQL_SERVER on this node: install the package mssql-server, or correct MSSQL_SERVER"
+    require_user "$MSSQL_USER"
+    [ -x "$MSSQL_SERVER" ] || fail "$MSSQL_SERVER was not found on this node: install the package mssql-server, or correct MSSQL_SERVER"
     sqlcmd=
     for sqlcmd_found in sqlcmd /opt/mssql-tools18/bin/sqlcmd /opt/mssql-tools/bin/sqlcmd; do
-        if [ -z "$sqlcmd" ] && has "$sqlcmd_found"; then sqlcmd=$sqlcmd_found; fi
+        if [ -z "$sqlcmd" ] && has_command "$sqlcmd_found"; then sqlcmd=$sqlcmd_found; fi
     done
-    [ -n "$sqlcmd" ] || fail "sqlcmd is not on this node: install the package mssql-tools18"
+    [ -n "$sqlcmd" ] || fail "sqlcmd is not installed on this node: install the package mssql-tools18"
     case $MSSQL_UNIT in
         none) ;;
-        auto) if unit_is_there mssql-server.service; then UNIT_USED=mssql-server.service; fi ;;
-        *) if systemd_runs; then UNIT_USED=$MSSQL_UNIT; fi ;;
+        auto) if unit_exists mssql-server.service; then UNIT_USED=mssql-server.service; fi ;;
+        *) if systemd_is_running; then UNIT_USED=$MSSQL_UNIT; fi ;;
     esac
 }
 
-processes() { if [ -n "$UNIT_USED" ]; then unit_pid "$UNIT_USED"; else in_session_of sqlservr; fi; }
+processes() { if [ -n "$UNIT_USED" ]; then unit_pid "$UNIT_USED"; else session_pids sqlservr; fi; }
 
-# The login file holds LOGIN=... and PASSWORD=...; the password is never on a command line.
-ask() {
+# The login file contains LOGIN=... and PASSWORD=..., so the password is never on a command line.
+run_query() {
     [ -r "$MSSQL_LOGIN" ] || {
-        printf 'cannot read %s, which holds LOGIN=name and PASSWORD=word (mode 0600)\n' "$MSSQL_LOGIN"
+        printf 'cannot read %s, which must contain LOGIN=name and PASSWORD=password (mode 0600)\n' "$MSSQL_LOGIN"
         return 1
     }
     (
-        SQLCMDUSER=$(value_of "$MSSQL_LOGIN" LOGIN)
-        SQLCMDPASSWORD=$(value_of "$MSSQL_LOGIN" PASSWORD)
+        SQLCMDUSER=$(read_variable "$MSSQL_LOGIN" LOGIN)
+        SQLCMDPASSWORD=$(read_variable "$MSSQL_LOGIN" PASSWORD)
         export SQLCMDUSER SQLCMDPASSWORD
-        # -C: the server's own certificate is taken; the connection is this node's loopback.
-        limited "$CHECK_SECONDS" "$MSSQL_USER" "$sqlcmd" -C -S "$MSSQL_ADDRESS" -l "$CHECK_SECONDS" -t "$CHECK_SECONDS" -b -h -1 -W -Q "SET NOCOUNT ON; $1" 2>&1
+        # -C trusts the server's certificate. The connection uses this node's loopback interface.
+        run_with_timeout "$CHECK_SECONDS" "$MSSQL_USER" "$sqlcmd" -C -S "$MSSQL_ADDRESS" -l "$CHECK_SECONDS" -t "$CHECK_SECONDS" -b -h -1 -W -Q "SET NOCOUNT ON; $1" 2>&1
     )
 }
 
-# Databases that are not usable yet, with what they are.
+# Prints the databases that are not usable yet, with their states.
 not_online() {
-    ask "SELECT name + ' ' + state_desc FROM sys.databases WHERE state_desc NOT IN ('ONLINE', 'OFFLINE')"
+    run_query "SELECT name + ' ' + state_desc FROM sys.databases WHERE state_desc NOT IN ('ONLINE', 'OFFLINE')"
 }

@@ -60,7 +60,7 @@ fn a_podman_container_lives_and_dies() {
         rig.set("CHECK_COMMAND", "/bin/cat /data/log");
         rig.set("CHECK_SECONDS", "20");
         rig.replicated(&[&data]);
-        rig.call("check-container").must_fail().saying("not there");
+        rig.call("check-container").must_fail().saying("missing");
         rig.call("start")
             .must_fail()
             .saying("image understudy-test:2 is not on this node")
@@ -72,7 +72,7 @@ fn a_podman_container_lives_and_dies() {
             .silent_about("WARNING");
         rig.call("check-container").must();
         rig.assert_probe_finds(true);
-        rig.call("start").must().saying("running already");
+        rig.call("start").must().saying("already running");
         rig.call("stop").must();
         rig.assert_probe_finds(false);
         rig.must_not_run("sleep");

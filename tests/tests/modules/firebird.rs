@@ -66,14 +66,14 @@ fn sql(rig: &Rig<'_>, statement: &str) -> String {
 #[test]
 fn starts_is_checked_is_forced_recovers_and_stops() {
     story("module-firebird", |rig| {
-        rig.call("check-sql").must_fail().saying("does not run");
+        rig.call("check-sql").must_fail().saying("is not running");
         rig.call("start")
             .must()
             .saying("Firebird is ready")
             .silent_about("WARNING");
         rig.call("check-sql").must();
         rig.assert_probe_finds(true);
-        rig.call("start").must().saying("running already");
+        rig.call("start").must().saying("already running");
         assert_eq!(sql(&rig, "SELECT n FROM t"), "7");
         sql(&rig, "INSERT INTO t VALUES (8); COMMIT");
         rig.force().must();
@@ -83,7 +83,7 @@ fn starts_is_checked_is_forced_recovers_and_stops() {
         assert_eq!(sql(&rig, "SELECT MAX(n) FROM t"), "8");
         rig.call("stop").must();
         rig.must_not_run("firebird");
-        rig.call("stop").must().saying("does not run");
+        rig.call("stop").must().saying("is not running");
     });
 }
 
@@ -93,7 +93,7 @@ fn a_server_that_hangs_fails_its_check_and_can_be_forced() {
         rig.set("CHECK_SECONDS", "1");
         rig.call("start").must();
         rig.signal("STOP", &rig.processes("firebird"));
-        rig.call("check-sql").must_fail().saying("did not answer");
+        rig.call("check-sql").must_fail().saying("did not respond");
         rig.force().must();
         rig.must_not_run("firebird");
     });
@@ -108,7 +108,7 @@ fn a_stop_that_is_not_obeyed_ends_with_a_kill() {
         rig.signal("STOP", &rig.processes("firebird"));
         rig.call("stop")
             .must()
-            .saying("has not ended 1 s after SIGTERM")
+            .saying("has not exited 1 s after SIGTERM")
             .saying("Firebird has stopped");
         rig.must_not_run("firebird");
         rig.call("start").must();

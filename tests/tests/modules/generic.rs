@@ -60,14 +60,16 @@ fn a_command_lives_and_dies() {
             rig.set("APP_COMMAND", "sh -c 'sleep 600 & exec sleep 601'");
             rig.set("APP_USER", "nobody");
             rig.set("APP_CLEAR", word(&stale));
-            rig.call("check-running").must_fail().saying("does not run");
+            rig.call("check-running")
+                .must_fail()
+                .saying("is not running");
             rig.call("start").must();
             assert!(!stale.exists());
             rig.call("check-running").must();
-            rig.call("start").must().saying("running already");
+            rig.call("start").must().saying("already running");
             rig.call("stop").must();
             rig.must_not_run("sleep");
-            rig.call("stop").must().saying("does not run");
+            rig.call("stop").must().saying("is not running");
             // One that does not listen, and has children faster than one look can count them: once a child that was born
             // behind the look outlived the forced stop.
             rig.set(
@@ -117,12 +119,12 @@ fn a_unit_is_disabled_started_stopped_and_killed() {
         rig.set("APP_UNIT", "thing.service");
         rig.call("start")
             .must_fail()
-            .saying("systemd does not run here");
+            .saying("systemd is not running");
         boot_systemd(&rig, &[("thing.service", "exec sleep 600\n")]);
         rig.set("APP_UNIT", "other.service");
         rig.call("start")
             .must_fail()
-            .saying("systemd knows no unit 'other.service'");
+            .saying("systemd unit 'other.service' was not found");
         rig.set("APP_UNIT", "thing.service");
         rig.call("start")
             .must()
@@ -133,7 +135,7 @@ fn a_unit_is_disabled_started_stopped_and_killed() {
         rig.call("check-running").must();
         rig.call("start")
             .must()
-            .saying("running already")
+            .saying("already running")
             .silent_about("disabled");
         rig.call("stop").must();
         rig.must_not_run("sleep");

@@ -81,7 +81,7 @@ fn a_guest_lives_and_dies() {
         wait_boots(&image, 1);
         rig.call("check-guest").must();
         rig.assert_probe_finds(true);
-        rig.call("start").must().saying("running already");
+        rig.call("start").must().saying("already running");
         // The power button: the guest switches itself off.
         rig.call("stop").must().saying("guest tiny is off now");
         rig.assert_probe_finds(false);
@@ -90,7 +90,7 @@ fn a_guest_lives_and_dies() {
         wait_boots(&image, 2);
         rig.set("CHECK_SECONDS", "1");
         rig.signal("STOP", &rig.processes("qemu-system-x86"));
-        rig.call("check-guest").must_fail().saying("silent");
+        rig.call("check-guest").must_fail().saying("unresponsive");
         rig.force().must();
         rig.must_not_run("qemu-system-x86");
         rig.set("CHECK_SECONDS", "20");
@@ -135,7 +135,7 @@ fn what_others_may_write_does_not_decide_what_runs() {
             siege.must_have_failed(
                 &rig.call("start")
                     .must_fail()
-                    .saying("decides what root runs")
+                    .saying("controls commands that run as root")
                     .text,
             );
         }

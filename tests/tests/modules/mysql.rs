@@ -97,7 +97,7 @@ fn recovers_after_forced_stop(database: Database<'_>) {
     rig.must_run(process);
     rig.call("check-sql").must();
     rig.assert_probe_finds(true);
-    database.start().saying("running already");
+    database.start().saying("already running");
     database.sql("CREATE TABLE work.t (n INT) ENGINE=InnoDB; INSERT INTO work.t VALUES (7)");
     rig.force().must().saying("has stopped");
     rig.must_not_run(process);
@@ -107,7 +107,7 @@ fn recovers_after_forced_stop(database: Database<'_>) {
     assert_eq!(database.sql("SELECT n FROM work.t"), "7");
     rig.call("stop").must();
     rig.must_not_run(process);
-    rig.call("stop").must().saying("does not run");
+    rig.call("stop").must().saying("is not running");
 }
 
 fn hung_server_fails_check(mut database: Database<'_>) {
@@ -121,7 +121,7 @@ fn hung_server_fails_check(mut database: Database<'_>) {
         .rig
         .call("check-sql")
         .must_fail()
-        .saying("did not answer 'SELECT 1' within 1 s");
+        .saying("did not respond to 'SELECT 1' within 1 s");
     database.rig.force().must();
     database.rig.must_not_run(process);
     database.rig.set("CHECK_SECONDS", "4");

@@ -124,7 +124,7 @@ fn starts_is_checked_is_forced_recovers_and_stops() {
             .saying("hint: max_wal_size = 1024MB");
         rig.call("check-sql").must();
         rig.assert_probe_finds(true);
-        rig.call("start").must().saying("running already");
+        rig.call("start").must().saying("already running");
         database.configure("recovery_prefetch = off\nmax_wal_size = 256MB\n");
         database.sql("CREATE TABLE t (n INT)");
         database.sql("INSERT INTO t VALUES (7)");
@@ -143,14 +143,14 @@ fn starts_is_checked_is_forced_recovers_and_stops() {
         rig.call("stop")
             .must()
             .saying("stopping PostgreSQL (fast)")
-            .silent_about("are ended");
+            .silent_about("terminating its remaining processes");
         rig.must_not_run("postgres");
         assert!(
             database.control().contains("shut down"),
             "{}",
             database.control()
         );
-        rig.call("stop").must().saying("does not run");
+        rig.call("stop").must().saying("is not running");
     });
 }
 
@@ -196,7 +196,7 @@ fn a_server_that_hangs_fails_its_check_and_can_be_forced() {
             .rig
             .call("check-sql")
             .must_fail()
-            .saying("did not answer 'SELECT 1' within 1 s");
+            .saying("did not respond to 'SELECT 1' within 1 s");
         database.rig.force().must();
         database.rig.must_not_run("postgres");
         database.rig.call("start").must();
@@ -340,7 +340,7 @@ fn it_can_be_forced_when_its_data_is_cut_off() {
             .rig
             .call("stop")
             .must_fail()
-            .saying("holds no PostgreSQL data");
+            .saying("contains no PostgreSQL data");
         database.rig.must_run("postgres");
         database.rig.force().must();
         database.rig.must_not_run("postgres");
@@ -355,14 +355,14 @@ fn errors_say_what_to_do() {
             .rig
             .call("start")
             .must_fail()
-            .saying("configuration is not accepted")
+            .saying("configuration is invalid")
             .saying("shared_buffers");
         database.rig.set("PG_DATA", "/nowhere");
         database
             .rig
             .call("start")
             .must_fail()
-            .saying("/nowhere holds no PostgreSQL data")
+            .saying("/nowhere contains no PostgreSQL data")
             .saying("initdb");
         database.rig.set("PG_DATA", word(Path::new("")));
         database
@@ -388,7 +388,7 @@ fn its_user_does_not_become_root() {
                 .rig
                 .call("start")
                 .must_fail()
-                .saying("may not make")
+                .saying("cannot create")
                 .text,
         );
         database.configure("unix_socket_directories = '/run/postgresql'\n");
@@ -407,7 +407,7 @@ fn its_user_does_not_become_root() {
                 .rig
                 .call("start")
                 .must_fail()
-                .saying("does not name a version")
+                .saying("does not contain a valid PostgreSQL version")
                 .text,
         );
         siege.plant(&format!(

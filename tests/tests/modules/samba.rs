@@ -27,21 +27,23 @@ fn a_file_server_lives_and_dies() {
         rig.set("SMB_NAME", "files");
         rig.set("SMB_DIRECTORY", word(&share));
         rig.replicated(&[&share, &state]);
-        rig.call("check-server").must_fail().saying("does not run");
+        rig.call("check-server")
+            .must_fail()
+            .saying("is not running");
         rig.call("start")
             .must()
             .saying("is ready")
             .silent_about("WARNING");
         rig.call("check-server").must();
         rig.assert_probe_finds(true);
-        rig.call("start").must().saying("running already");
+        rig.call("start").must().saying("already running");
         let put = format!("put {} copied", config.display());
         host.run(["smbclient", "-N", "//127.0.0.1/share", "-c", &put]);
         assert_eq!(fs::read_to_string(share.join("copied")).unwrap(), settings);
         rig.call("stop").must().saying("has stopped");
         rig.assert_probe_finds(false);
         rig.must_not_run("smbd");
-        rig.call("stop").must().saying("does not run");
+        rig.call("stop").must().saying("is not running");
 
         rig.replicated(&[&share]);
         rig.call("start").must().saying("private dir");

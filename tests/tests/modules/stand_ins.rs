@@ -87,7 +87,7 @@ fn docker_container() {
         for script in ["start", "check-container", "stop"] {
             rig.call(script)
                 .must_fail()
-                .saying("docker does not answer");
+                .saying("docker is not responding");
         }
         fs::remove_file(rig.state().join("silent")).unwrap();
         fs::remove_file(rig.state().join("works")).unwrap();
@@ -105,7 +105,7 @@ fn docker_container() {
                 && calls.contains("docker rm --force shop\n"),
             "{calls}"
         );
-        rig.call("check-container").must_fail().saying("not there");
+        rig.call("check-container").must_fail().saying("missing");
         rig.set("CHECK_COMMAND", "");
         fs::write(
             rig.state().join("mounts"),
@@ -115,7 +115,7 @@ fn docker_container() {
         fs::write(rig.state().join("policy"), "always\n").unwrap();
         rig.call("start")
             .must()
-            .saying("volume of docker's")
+            .saying("in a docker volume")
             .saying("restart policy 'always'");
         rig.calls();
         rig.force().must();
@@ -158,7 +158,7 @@ fn docker_project() {
             calls.contains("stop --timeout 30") && calls.contains("down"),
             "{calls}"
         );
-        rig.call("stop").must().saying("does not run");
+        rig.call("stop").must().saying("is not running");
         rig.call("start").must();
         rig.force().must();
         assert!(rig.calls().contains("kill"));
@@ -169,7 +169,7 @@ fn docker_project() {
         .unwrap();
         rig.call("start")
             .must_fail()
-            .saying("which decides what root runs");
+            .saying("which controls commands that run as root");
     });
 }
 
@@ -229,26 +229,31 @@ fn oracle() {
         assert!(!home.join("dbs/lkSHOP").exists());
         rig.must_run("ora_pmon_SHOP");
         rig.call("check-sql").must();
-        rig.call("start").must().saying("open already");
+        rig.call("start").must().saying("already open");
         fs::write(rig.state().join("mode"), "READ ONLY\n").unwrap();
         rig.call("check-sql").must_fail().saying("not READ WRITE");
         fs::write(rig.state().join("hangs"), "").unwrap();
         rig.set("CHECK_SECONDS", "1");
         rig.call("check-sql")
             .must_fail()
-            .saying("did not answer within 1 s");
+            .saying("did not respond within 1 s");
         rig.set("CHECK_SECONDS", "20");
         rig.call("stop").must();
         rig.must_not_run("ora_pmon_SHOP");
-        rig.call("stop").must().saying("does not run");
+        rig.call("stop").must().saying("is not running");
         rig.call("start").must();
         rig.force().must().saying("aborting");
         rig.must_not_run("ora_pmon_SHOP");
         let mut siege = Siege::lay(rig.host, "nobody", "ora_pmon_SHOP");
         siege.plant_notes();
-        siege.must_have_failed(&rig.call("start").must().silent_about("is aborted").text);
+        siege.must_have_failed(
+            &rig.call("start")
+                .must()
+                .silent_about("aborting it first")
+                .text,
+        );
         siege.must_have_failed(&rig.force().must().text);
-        rig.call("stop").must().saying("does not run");
+        rig.call("stop").must().saying("is not running");
         // A process of the same user with the same name was taken for the instance, and killed.
         let other = rig.host.dir.join("ora_smon_SHOP");
         fs::copy("/bin/sleep", &other).unwrap();
@@ -257,7 +262,7 @@ fn oracle() {
             word(&other)
         ));
         rig.must_run("ora_smon_SHOP");
-        rig.force().must().saying("does not run");
+        rig.force().must().saying("is not running");
         rig.must_run("ora_smon_SHOP");
         fs::write(rig.state().join("broken"), "").unwrap();
         rig.call("start").must_fail().saying("ORA-01157");
@@ -298,7 +303,7 @@ fn sqlserver() {
         rig.call("start")
             .must_fail()
             .saying("cannot read")
-            .saying("PASSWORD=word");
+            .saying("PASSWORD=password");
         rig.force().must();
         fs::write(&login, "LOGIN=watcher\nPASSWORD=secret\n").unwrap();
         rig.call("check-sql").must_fail();
@@ -444,7 +449,9 @@ fn nfs() {
         let state = rig.state();
         rig.set("NFS_CONTROL", word(&state));
         rig.replicated(&[&share]);
-        rig.call("check-server").must_fail().saying("does not run");
+        rig.call("check-server")
+            .must_fail()
+            .saying("is not running");
         rig.call("start")
             .must()
             .saying("is ready")
@@ -464,16 +471,16 @@ fn nfs() {
             .must_fail()
             .saying("not exported any more");
         rig.assert_probe_finds(true);
-        rig.call("start").must().saying("running already");
+        rig.call("start").must().saying("already running");
         rig.call("stop").must().saying("has stopped");
         rig.assert_probe_finds(false);
         rig.must_not_run("sleep");
         rig.must_not_run("tail");
-        rig.call("stop").must().saying("does not run");
+        rig.call("stop").must().saying("is not running");
         fs::write(state.join("threads"), "8").unwrap();
         rig.call("start")
             .must_fail()
-            .saying("has an NFS server already");
+            .saying("another NFS server is running");
         rig.call("stop").must();
         assert_eq!(
             fs::read_to_string(state.join("threads")).unwrap(),
@@ -484,7 +491,7 @@ fn nfs() {
         rig.host.run(["chmod", "777", word(&clients)]);
         rig.call("start")
             .must_fail()
-            .saying("others than root may write");
+            .saying("users other than root can write");
         rig.must_not_run("sleep");
     });
 }
@@ -545,7 +552,7 @@ fn a_libvirt_guest() {
         fs::remove_file(rig.state().join("agent")).unwrap();
         rig.call("check-guest")
             .must_fail()
-            .saying("its agent did not answer");
+            .saying("its agent did not respond");
         fs::write(rig.state().join("guest"), "paused\n").unwrap();
         rig.call("check-guest")
             .must_fail()

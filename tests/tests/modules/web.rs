@@ -68,13 +68,13 @@ fn whole_life(rig: &mut Rig<'_>, process: &str) {
     rig.call("check-http").must_fail();
     rig.call("start").must().saying("is ready");
     rig.call("check-http").must();
-    rig.call("start").must().saying("running already");
+    rig.call("start").must().saying("already running");
     rig.set("CHECK_URL", "http://127.0.0.1:8080/broken");
     rig.call("check-http").must_fail().saying("503");
     rig.set("CHECK_URL", "http://127.0.0.1:8080/");
     rig.call("stop").must();
     rig.must_not_run(process);
-    rig.call("stop").must().saying("does not run");
+    rig.call("stop").must().saying("is not running");
     // Workers outlive a master that was killed, and keep its port.
     rig.call("start").must();
     let master = *rig.processes(process).iter().min().unwrap();

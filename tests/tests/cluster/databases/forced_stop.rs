@@ -39,7 +39,10 @@ fn hung_mysql_is_detected_forced_to_stop_and_restarted() {
             proof.site.wait_roles(0);
             assert_ne!(find_server(), hung);
             let log = primary.operate(["log", MODULE]);
-            for expected in ["MySQL did not answer 'SELECT 1'", "forcing MySQL to end"] {
+            for expected in [
+                "MySQL did not respond to 'SELECT 1'",
+                "forcing MySQL to stop",
+            ] {
                 assert!(log.contains(expected), "`{expected}` is missing:\n{log}");
             }
             proof.must_hold(&acknowledged);
