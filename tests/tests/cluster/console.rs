@@ -673,11 +673,11 @@ fn a_module_is_swapped_in_a_browser() {
         let browser = Browser::open(&site.hub, &format!("{base}/#{word}"));
         browser.reads("has a full copy and takes over if a fails");
         browser.press(&format!("//main//a[text()='{MODULE}']"));
-        browser.press("//button[text()='Swap']");
-        browser.reads("What will follow");
+        browser.press("//button[text()='Switch over']");
+        browser.reads("Preview");
         assert!(site.nodes[0].state() == "PRIM", "nothing was done yet");
-        browser.press("//dialog//button[text()='Swap']");
-        browser.reads("Ordered.");
+        browser.press("//dialog//button[text()='Switch over']");
+        browser.reads("Command accepted.");
         site.wait_roles(1);
         browser.hears("runs on b");
         browser.press("//button[text()='Close']");
@@ -690,11 +690,11 @@ fn a_module_is_swapped_in_a_browser() {
         browser.mouse(&json!([{ "type": "pointerMove", "origin": link, "x": 0, "y": 0 }, { "type": "pointerDown", "button": 0 }]));
         site.nodes[1].order("failover", json!({ "on": false }));
         browser.hears("warning: ");
-        browser.reads("Switch automatic failover on");
+        browser.reads("Enable automatic failover");
         assert_eq!(browser.script("return document.activeElement"), link);
         browser.mouse(&json!([{ "type": "pointerUp", "button": 0 }]));
         browser.reads("Restart");
-        browser.reads("Switch automatic failover on");
+        browser.reads("Enable automatic failover");
         browser.fits("module");
         let (before, pulled) = (browser.text(), Instant::now());
         site.cut_between(0, true);
@@ -706,7 +706,7 @@ fn a_module_is_swapped_in_a_browser() {
             pulled.elapsed()
         );
         site.nodes[0].power_off();
-        browser.reads("a does not answer. Go on at another server: b");
+        browser.reads("a is not responding. Continue on another server: b");
         // It went on saying OK, in green.
         browser.reads("last known, may be outdated");
     });
@@ -750,7 +750,7 @@ fn a_viewer_reads_and_an_operator_swaps_by_keyboard() {
         browser.change_user("vera");
         browser.tab_to("Overview", "");
         browser.tab_to(MODULE, "");
-        browser.reads("well on a: passes");
+        browser.reads("well on a: passing");
         browser.press("//*[@class='sides']/section[h3='b'][contains(., 'files: 1,')]");
         assert_eq!(
             browser.script("return document.querySelectorAll('main button').length"),
@@ -771,22 +771,22 @@ fn a_viewer_reads_and_an_operator_swaps_by_keyboard() {
         }
 
         browser.change_user("otto");
-        browser.tab_to("Move to b", "");
+        browser.tab_to("Switch over to b", "");
         browser.reads("a follows b");
         browser.tab_to("Cancel", "");
         browser.tab_to(MODULE, "");
-        browser.tab_to("Swap", "");
+        browser.tab_to("Switch over", "");
         browser.reads("a follows b");
-        assert!(!browser.text().contains("Make primary"));
+        assert!(!browser.text().contains("Promote"));
         assert_eq!(
             browser.focused(),
-            format!("Swap: {MODULE}"),
+            format!("Switch over: {MODULE}"),
             "a key that is held orders nothing"
         );
-        browser.tab_to("Swap", "");
-        browser.reads("well on b: passes");
+        browser.tab_to("Switch over", "");
+        browser.reads("well on b: passing");
         browser.tab_to("Close", "");
-        wait_for(WORK, || (browser.focused() == "Swap").then_some(()))
+        wait_for(WORK, || (browser.focused() == "Switch over").then_some(()))
             .expect("the focus is where it was");
         site.wait_roles(1);
 
@@ -798,7 +798,7 @@ fn a_viewer_reads_and_an_operator_swaps_by_keyboard() {
         browser.press("//a[.='Settings']");
         browser.press("//option[.='de']");
         browser.ask("/back", &json!({}));
-        browser.press("//button[.='Tauschen']");
+        browser.press("//button[.='Umschalten']");
         browser.reads("the service was away for");
         browser.fits("chain");
         browser.press("//button[.='Abbrechen']");
@@ -809,7 +809,7 @@ fn a_viewer_reads_and_an_operator_swaps_by_keyboard() {
         );
         // A status comes only when it is another one.
         site.nodes[1].order("failover", json!({ "on": false }));
-        browser.reads("3.0 MiB sind zum anderen Server unterwegs");
+        browser.reads("Die Replikation staut sich: 3.0 MiB");
         browser.fits("dark");
     });
 }
@@ -866,7 +866,7 @@ fn postgresql_is_protected_in_a_browser_alone() {
         let [first, second, third] = [1, 2, 9].map(|host| site.address(host).to_string());
         let url = unconfigured(&a.host, &first);
         let browser = Browser::open(hub, &url);
-        browser.write("Name of the cluster", "shop");
+        browser.write("Cluster name", "shop");
 
         let (base, word) = url.split_once("/#").expect("a word");
         let at = |path: &str| format!("{base}/api/v1/{path}");
@@ -895,14 +895,14 @@ fn postgresql_is_protected_in_a_browser_alone() {
         browser.act("//*[@id='first-name']", "clear", &json!({}));
         browser.act("//*[@id='first-name']", "value", &json!({ "text": "a" }));
         browser.fits("server");
-        browser.press("//button[.='Make a cluster']");
-        browser.reads("both go on");
+        browser.press("//button[.='Create cluster']");
+        browser.reads("causes a split brain");
         for (button, host, address, end) in [
             ("a witness", hub, third, "is the witness"),
-            ("the other server", &b.host, second, "are a cluster"),
+            ("the other server", &b.host, second, "now form a cluster"),
         ] {
             browser.press(&format!("//button[.='Invite {button}']"));
-            browser.reads("The code is good");
+            browser.reads("The code is valid");
             browser.fits("invitation");
             let code = browser.script("return document.getElementById('code').innerText");
             browser.beside(&unconfigured(host, &address), || {
@@ -925,35 +925,35 @@ fn postgresql_is_protected_in_a_browser_alone() {
             String::from_utf8_lossy(&again.stderr).contains("this machine is a witness"),
             "{again:?}"
         );
-        browser.reads("warns once more");
+        browser.reads("will warn once more");
         let daemon: Value = serde_json::from_str(&a.operate(["--json", "console"])).expect("JSON");
         browser.reads(daemon["fingerprint"].as_str().expect("a fingerprint"));
         browser.fits("cluster");
-        browser.press("//button[.='Go on']");
+        browser.press("//button[.='Continue']");
         browser.accept_certificate();
 
         browser.press("//option[.='postgresql']");
-        browser.write("Name of the module", MODULE);
+        browser.write("Module name", MODULE);
         browser.write("data_directory", &data);
         browser.write("clients", &format!("{}/24", site.address(0)));
         browser.write("address", &format!("192.0.2.1/24{ENTER}"));
         browser.press("//*[@id='found-address']/p[contains(., 'b: no interface')]");
         browser.fits("findings");
         browser.write("address", &format!("{}/24{ENTER}", site.virtual_address()));
-        browser.press("//button[.='Make the module']");
-        browser.press("//button[.='Which server has the good data?']");
+        browser.press("//button[.='Create module']");
+        browser.press("//button[.='Choose the initial data']");
         browser.reads("b has nothing, and a has files");
-        browser.reads("Changed last:\n\npg_hba.conf");
+        browser.reads("Most recently modified:\n\npg_hba.conf");
         browser.fits("sides");
-        browser.press("//button[.='a has the good data']");
+        browser.press("//button[.='Use the data on a']");
         let confirm = || {
-            browser.reads("What will follow");
+            browser.reads("Preview");
             browser.press("//dialog//button[@class='main']");
-            browser.reads("Ordered.");
+            browser.reads("Command accepted.");
             browser.press("//button[.='Close']");
         };
         confirm();
-        browser.reads("Try it now");
+        browser.reads("Test a switchover now");
         let sql = |words| {
             hub.run([
                 "psql",
@@ -967,7 +967,7 @@ fn postgresql_is_protected_in_a_browser_alone() {
             ])
         };
         sql("CREATE TABLE proof AS SELECT 42");
-        browser.press("//button[.='Swap']");
+        browser.press("//button[.='Switch over']");
         confirm();
         browser.reads("has moved from a to b");
         browser.fits("proof");

@@ -170,20 +170,23 @@ fn the_console_drains_a_server_and_tells_who_has_a_client() {
         let (site, _) = farm(lab);
         let browser = Browser::as_root(&site, 0);
         browser.press("//main//a[.='web']");
-        browser.reads("a: serves");
-        browser.reads("b: serves");
+        browser.reads("a: serving");
+        browser.reads("b: serving");
         browser.press("//*[@id='drain-a']");
-        browser.press("//dialog//button[.='No new clients']");
+        browser.press("//dialog//button[.='Drain']");
         browser.press("//button[.='Close']");
-        browser.reads("b: serves, 100 %");
+        browser.reads("b: serving, 100 %");
         browser.fits("farm");
-        browser.press("//button[.='Who serves a client?']");
-        browser.write("The client", &format!("{}:4711{ENTER}", site.address(9)));
+        browser.press("//button[.='Find the server for a client']");
+        browser.write(
+            "Client address",
+            &format!("{}:4711{ENTER}", site.address(9)),
+        );
         browser.reads(&format!("{PORT}: b"));
         browser.fits("whose");
         browser.press("//button[.='Close']");
         browser.press("//section[contains(., 'understudy undrain web --node a')]/button");
-        browser.press("//dialog//button[.='New clients again']");
+        browser.press("//dialog//button[.='Undrain']");
         browser.reads("web runs on a, b.");
     });
 }
