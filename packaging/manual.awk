@@ -1,5 +1,6 @@
-# A manual page of one file of the configuration, made from docs/configuration.md: what is said of both files, then the section
-# whose heading is FILE. The page's blocks need blank lines around them.
+# Extracts the manual page for one configuration file from docs/configuration.md: the common
+# introduction, then the section whose heading is FILE. Adds the blank lines that lowdown needs
+# around blocks.
 BEGIN { print "# NAME\n\nunderstudy-" FILE " - " WHAT "\n\n# DESCRIPTION\n"; mine = 1 }
 !code && /^# / { next }
 !code && /^## / { mine = ($0 == "## " FILE); if (mine) print "# KEYS\n"; next }

@@ -1,4 +1,4 @@
-# What `packaging/build` has laid out, as packages of the Red Hat kind: rpmbuild only wraps it.
+# Packages the file tree prepared by `packaging/build` as RPMs. Nothing is compiled here.
 %global debug_package %{nil}
 %global __os_install_post %{nil}
 %global _build_id_links none
@@ -6,7 +6,7 @@
 Name: understudy
 Version: %{version}
 Release: 1
-Summary: Two ordinary servers keep one application alive
+Summary: File replication and failover for two-node clusters
 License: Apache-2.0
 Suggests: ca-certificates, nftables
 
@@ -14,9 +14,9 @@ Suggests: ca-certificates, nftables
 %(cat %{about})
 
 %package debuginfo
-Summary: Debug symbols of understudy
+Summary: Debug symbols for understudy
 %description debuginfo
-For who reads a crash or a profile of the program.
+Debug symbols for analysing crashes and profiles of understudy.
 
 %install
 cp -a %{root}/. %{buildroot}

@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="utf-8"?>
 <service>
   <short>understudy health</short>
-  <description>Which server serves a module, for load balancers.</description>
+  <description>Health checks for load balancers, and metrics.</description>
   <port protocol="tcp" port="7480"/>
 </service>
