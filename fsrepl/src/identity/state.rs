@@ -1,7 +1,7 @@
 //! The durable state of a replica and its transitions.
 //!
 //! This module performs no I/O and knows nothing about directories. The engine, the daemon and the
-//! simulator all change the state through it. ADR 61 has the diagram.
+//! simulator all change the state through it. ADR 61 lists the transitions.
 
 use crate::report::Data;
 use serde::{Deserialize, Serialize};
