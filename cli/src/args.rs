@@ -3,6 +3,8 @@
 mod cluster;
 mod directory;
 mod setup;
+#[cfg(test)]
+mod surface_tests;
 
 pub use cluster::*;
 pub use directory::*;
