@@ -53,6 +53,8 @@ pub struct Stat {
     pub name: String,
     /// `R`, `S`, `D`, `Z`, …
     pub state: char,
+    /// The PID of the parent.
+    pub parent: u32,
     /// Process group.
     pub group: u32,
     pub session: u32,
@@ -77,6 +79,7 @@ impl Stat {
             pid,
             name,
             state: fields.first()?.chars().next()?,
+            parent: u32::try_from(number(1)?).ok()?,
             group: u32::try_from(number(2)?).ok()?,
             session: u32::try_from(number(3)?).ok()?,
             start: number(19)?,
@@ -125,6 +128,40 @@ pub fn signal_session(leader: ProcessIdentity, signal: Signal) {
             },
             signal,
         );
+    }
+}
+
+/// Kills the session of `leader` and every session that one of its descendants has created.
+///
+/// Fence agents that log in through a pseudo-terminal run their client in a session of its own. If
+/// it survived, it could power the peer off long after the attempt was reported as failed. A process
+/// that has left its session and whose parent has already exited cannot be found.
+fn kill_tree(leader: ProcessIdentity) {
+    /// Bounds the search if processes are created faster than they are stopped.
+    const MAX_DEPTH: usize = 16;
+    let mut leaders = vec![leader];
+    let mut stopped = 0;
+    for _ in 0..MAX_DEPTH {
+        // Killing a parent first would orphan its children, and the link to them would be lost.
+        for &leader in &leaders[stopped..] {
+            signal_session(leader, Signal::STOP);
+        }
+        stopped = leaders.len();
+        let is_known = |stat: &Stat| leaders.iter().any(|leader| leader.pid == stat.session);
+        let (members, others): (Vec<Stat>, Vec<Stat>) = all().partition(is_known);
+        let children = others.iter().filter(|stat| {
+            stat.session == stat.pid && members.iter().any(|member| member.pid == stat.parent)
+        });
+        leaders.extend(children.map(|stat| ProcessIdentity {
+            pid: stat.pid,
+            start: stat.start,
+        }));
+        if leaders.len() == stopped {
+            break;
+        }
+    }
+    for leader in leaders {
+        signal_session(leader, Signal::KILL);
     }
 }
 
@@ -228,7 +265,7 @@ impl Plan {
         let mut process = Process::of(child).map_err(fail)?;
         let (ended, output) = process.listen(&mut said, Instant::now() + limit);
         if ended.is_none() {
-            signal_session(process.identity, Signal::KILL);
+            kill_tree(process.identity);
             process.wait(None);
         }
         Ok(Ran { ended, output })
@@ -459,6 +496,30 @@ mod tests {
     }
 
     const LONG: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn a_timeout_kills_descendants_in_other_sessions() {
+        let temp = tempfile::tempdir().unwrap();
+        let script = "setsid sh -c 'setsid sleep 600 & echo $! $$ > pids; wait' & wait";
+        let plan = Plan {
+            folder: temp.path().into(),
+            ..shell(script)
+        };
+        let pids = (1..10).find_map(|seconds| {
+            assert!(
+                plan.run(None, Duration::from_secs(seconds))
+                    .unwrap()
+                    .ended
+                    .is_none()
+            );
+            fs::read_to_string(temp.path().join("pids"))
+                .ok()
+                .filter(|pids| !pids.is_empty())
+        });
+        for pid in pids.unwrap().split_whitespace() {
+            wait_for(|| Stat::read(pid.parse().unwrap()).is_none_or(|stat| stat.over()));
+        }
+    }
 
     #[test]
     fn a_name_with_brackets_and_blanks() {
