@@ -80,6 +80,19 @@ impl LoopDisk {
         }
     }
 
+    /// Unmounts the file system with the command in the manual, and repairs it.
+    pub fn unmount_and_repair(&self, host: &Host) {
+        // `--recursive` alone removes only the read-only cover if the replicated directory is itself
+        // the mount point.
+        let device = self.device.to_string_lossy();
+        host.run(["umount", "--all-targets", "--recursive", &device]);
+        assert!(self.wait_until_unused(Duration::from_secs(60)));
+        let output = Command::new("e2fsck").arg("-fy").arg(&self.device).output();
+        let output = output.expect("start e2fsck");
+        // Status 1 means that errors were corrected.
+        assert!(matches!(output.status.code(), Some(0 | 1)), "{output:?}");
+    }
+
     /// Returns true once the kernel has released the file system, or false after `timeout`.
     pub fn wait_until_unused(&self, timeout: Duration) -> bool {
         let mut exclusive = File::options();

@@ -428,6 +428,16 @@ impl Rig {
         Some(())
     }
 
+    /// Unmounts, repairs and mounts the failed disks of a stopped node as the manual describes.
+    /// Unlike [`Rig::remount_failed_disks`], this fails if a process still uses a disk.
+    pub fn repair_failed_disks(&mut self, node: usize) {
+        for directory in std::mem::take(&mut self.machines[node].failed_disks) {
+            let disk = &self.machines[node].data_disks[directory];
+            disk.unmount_and_repair(&self.site.nodes[node].host);
+            self.mount_data_disk(node, directory);
+        }
+    }
+
     /// Stops the module, remounts the node's failed disks and starts the module again. If another
     /// fault prevents the stop, the disks remain failed until [`Rig::assist_recovery`] retries.
     pub fn remount_failed_disks(&mut self, node: usize, scope: StopScope) {

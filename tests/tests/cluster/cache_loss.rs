@@ -51,6 +51,18 @@ fn after_a_file_system_shutdown() {
     });
 }
 
+#[test]
+fn the_procedure_in_the_manual_needs_no_reboot() {
+    scenario("c-cache-manual", LIMIT, |lab| {
+        let mut rig = with_unflushed_files(lab);
+        rig.shut_down_disk(PRIMARY_DISK).expect("a working disk");
+        rig.site.nodes[0].operate(["stop", MODULE]);
+        rig.repair_failed_disks(0);
+        rig.site.nodes[0].operate(["start", MODULE]);
+        assert_second_node_serves_all_files(&rig);
+    });
+}
+
 /// The engine cannot record the failure, and the secondary is restarted cleanly in between.
 #[test]
 fn after_a_read_only_error_and_a_reboot_of_the_secondary() {
