@@ -268,3 +268,73 @@ fn a_reachable_or_cleanly_stopped_peer_is_not_fenced_but_an_override_fences() {
         assert_eq!(switch.calls(), ["a"]);
     });
 }
+
+#[test]
+fn several_directories_share_one_run_of_the_agent_on_either_node() {
+    fencing_scenario("c-fence-dirs", |lab, switch| {
+        let setup = Setup {
+            directories: 3,
+            ..FENCING
+        };
+        let mut site = Site::in_sync(lab, setup);
+        site.nodes[0].operate(["swap", MODULE]);
+        site.wait_roles(1);
+        let clients = site.clients("c-fence-dirs");
+        clients.wait_by("b", 100, WORK);
+
+        // The node that is listed first has no delay, so it wins in either role.
+        for runs in 1..=2 {
+            site.cut_between(0, true);
+            switch.execute(&mut site, 1);
+            clients.wait_by("a", 100, WORK);
+            assert_eq!(switch.calls(), vec!["b"; runs]);
+            site.power_on(1);
+            site.cut_between(0, false);
+            site.wait_roles(0);
+        }
+        site.judge(0, clients, None);
+    });
+}
+
+#[test]
+fn with_a_witness_only_a_promotion_fences_and_it_waits_for_the_agent() {
+    fencing_scenario("c-fence-witness", |lab, switch| {
+        let setup = Setup {
+            witness: true,
+            fence: Some(""),
+            directories: 2,
+            ..FENCING
+        };
+        let mut site = Site::in_sync(lab, setup);
+        let clients = site.clients("c-fence-witness");
+        clients.wait_by("a", 100, WORK);
+
+        site.plug(1, false);
+        site.nodes[0].wait_phase("Alone", SOON);
+        clients.wait_by("a", 100, WORK);
+        site.plug(1, true);
+        site.wait_roles(0);
+        wait_module(&site.nodes[1], MODULE, "phase", "Second");
+        assert!(switch.calls().is_empty(), "{:?}", switch.calls());
+
+        switch.set("fence-fails");
+        site.plug(0, false);
+        let has_failed = || {
+            site.nodes[1]
+                .codes()
+                .contains(&"fence_failed".into())
+                .then_some(())
+        };
+        assert!(wait_for(SOON, has_failed).is_some());
+        assert!(!clients.tally().by.contains_key("b"));
+
+        fs::remove_file(switch.dir.join("fence-fails")).expect("repair the device");
+        switch.execute(&mut site, 0);
+        clients.wait_by("b", 100, WORK);
+        assert!(switch.calls().iter().all(|target| target == "a"));
+        site.plug(0, true);
+        site.power_on(0);
+        site.wait_roles(1);
+        site.judge(1, clients, None);
+    });
+}
