@@ -82,10 +82,15 @@ fn dead() -> (TcpListener, SocketAddr) {
 }
 
 fn decide(settings: Settings) -> Outcome {
-    ClusterArbiter::new(settings).decide(
+    decide_with(&ClusterArbiter::new(settings), primary(), generation(2))
+}
+
+/// Runs a decision that is never cancelled.
+fn decide_with(arbiter: &ClusterArbiter, candidate: Candidate, next: Generation) -> Outcome {
+    arbiter.decide(
         SET,
-        primary(),
-        generation(2),
+        candidate,
+        next,
         PeerLoss::default(),
         &|| false,
         &|| false,
@@ -209,14 +214,7 @@ fn a_silent_peer_leaves_it_to_the_witness() {
         in_sync,
     };
     witness.ask(SET, &register, LONG).unwrap();
-    let verdict = arbiter.decide(
-        SET,
-        primary(),
-        generation(2),
-        PeerLoss::default(),
-        &|| false,
-        &|| false,
-    );
+    let verdict = decide_with(&arbiter, primary(), generation(2));
     assert_eq!(
         verdict,
         Outcome::Granted {
@@ -227,14 +225,7 @@ fn a_silent_peer_leaves_it_to_the_witness() {
     // Another claim of the same generation finds that it has gone.
     let mut rival = primary();
     rival.node = NodeId(2);
-    let verdict = arbiter.decide(
-        SET,
-        rival,
-        generation(3),
-        PeerLoss::default(),
-        &|| false,
-        &|| false,
-    );
+    let verdict = decide_with(&arbiter, rival, generation(3));
     assert!(matches!(verdict, Outcome::Refused { reason } if reason.contains("quorum")));
 }
 
@@ -279,14 +270,7 @@ fn without_a_quorum_a_silent_peer_is_left_behind() {
     own.replica.right = Right::Here;
     let arbiter = ClusterArbiter::new(settings(vec![dead], QuorumClient::None));
     assert_eq!(
-        arbiter.decide(
-            SET,
-            own,
-            generation(2),
-            PeerLoss::default(),
-            &|| false,
-            &|| false
-        ),
+        decide_with(&arbiter, own, generation(2)),
         Outcome::Granted {
             by: Granter::Own,
             superseded: vec![]
