@@ -24,10 +24,10 @@ fn main() -> ExitCode {
             stream::start();
             commands::run(&cli)
         }
-        Err(error) => output::explain(&error),
+        Err(error) => output::explain(&error).map(|()| ExitCode::SUCCESS),
     };
     match ended {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(code) => code,
         Err(failure) => {
             output::complain(&failure);
             ExitCode::from(failure.kind.exit_code())

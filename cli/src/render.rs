@@ -2,7 +2,9 @@
 
 pub mod cluster;
 
-use crate::engine::api::{KeptTree, Resync, ResyncPhase, Status, VerifyStatus};
+use crate::engine::api::{
+    DataAtRisk, KeptTree, PendingCopy, Resync, ResyncPhase, Status, VerifyStatus,
+};
 use crate::output::{data_word, one_line, state_word};
 pub use ::cluster::verdict::bytes;
 use ::cluster::verdict::snapshot::CRASH_CONSISTENT;
@@ -244,6 +246,39 @@ pub fn kept(tree: &KeptTree) -> String {
         "remove",
         &format!("`understudy kept {name} remove {id}` frees its room, for good"),
     ));
+    finish(&lines)
+}
+
+/// Describes a conflict copy that the replica `name` has yet to make.
+pub fn pending_copy(name: &str, node: Option<&str>, copy: &PendingCopy) -> String {
+    let node = node.map(|node| format!(" on {node}")).unwrap_or_default();
+    let state = copy
+        .error
+        .as_deref()
+        .unwrap_or("it is made before the next resync begins");
+    let command = format!("`understudy kept {name} waive --dry-run` shows the affected data");
+    finish(&[
+        format!("{name}  outstanding conflict copy"),
+        row("of", &format!("{}{node}", copy.path.display())),
+        row("state", state),
+        row("inspect", &command),
+    ])
+}
+
+/// Describes a directory in which a waiver would discard data.
+pub fn data_at_risk(node: &str, data: &DataAtRisk) -> String {
+    let mut lines = vec![
+        format!("{} on {node}", data.path.display()),
+        row(
+            "holds",
+            &format!("{} files, {}", data.files, bytes(data.bytes)),
+        ),
+        row(
+            "discarded",
+            "every file or change in it that the primary lacks",
+        ),
+    ];
+    lines.extend(newest_files(&data.newest_files));
     finish(&lines)
 }
 

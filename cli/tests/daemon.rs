@@ -324,6 +324,27 @@ fn a_promotion_says_what_is_lost() {
 }
 
 #[test]
+fn a_loss_is_not_reported_as_accepted_before_the_promotion_has_succeeded() {
+    let waits = [
+        ("WAIT", "not_ready", "outdated"),
+        ("STOP", "not_ready", "stopped"),
+    ];
+    let daemon = daemon(&waits, &waits);
+    let promote = |options: &[&str], code, expected| {
+        let args = [&["promote", "db", "--accept", "outdated"], options].concat();
+        let stdout = ends(&daemon, &args, code, expected);
+        assert!(!stdout.contains("accepted as lost"), "{stdout}");
+    };
+    let pending = "lost if the promotion succeeds: everything that b wrote";
+    daemon.lock().expect("whole").answer = Ok(taken(&["a"]));
+    promote(&["--dry-run"], 0, pending);
+    promote(&["--no-wait"], 0, pending);
+    promote(&["--timeout", "1s"], 4, pending);
+    daemon.lock().expect("whole").answer = Err((FailureKind::Refused, "b serves".into()));
+    promote(&[], 3, "b serves");
+}
+
+#[test]
 fn switches_are_kept_at_once() {
     let daemon = daemon(&IN_SYNC, &IN_SYNC);
     ends(
@@ -406,7 +427,12 @@ fn a_wait_is_for_this_node_unless_another_is_named() {
 #[test]
 fn an_engine_is_asked_where_the_module_leads() {
     let daemon = daemon(&SWAPPED, &SWAPPED);
-    ends(&daemon, &["sync", "db"], 0, "");
+    ends(
+        &daemon,
+        &["sync", "db"],
+        0,
+        "db is flushed to disk on both nodes",
+    );
     assert_eq!(was_asked(&daemon, "engine")[0]["verb"], "sync");
     ends(&daemon, &["sync", "nothing"], 2, "name one of: db");
 }

@@ -2,7 +2,7 @@
 
 use crate::args::{Global, KeptArgs};
 use crate::engine::Request;
-use crate::engine::api::{Confirmed, Exported, Kept, KeptTree, PutBack, Waived};
+use crate::engine::api::{Confirmed, Exported, Kept, KeptTree, PendingCopy, PutBack, Waived};
 use crate::model::{ClusterStatus, ModuleStatus};
 use crate::{engine, node, output, render, replica};
 use cluster::api::{self, Forwarded, ToEngine};
@@ -79,14 +79,15 @@ impl Keeper {
     }
 
     /// The trees that are kept there.
-    fn trees(&self, global: &Global) -> Result<Vec<KeptTree>, Failure> {
-        let Kept { kept, .. } = self.ask(Request::Kept {}, global)?;
+    fn trees(&self, global: &Global) -> Result<Kept, Failure> {
+        let mut response: Kept = self.ask(Request::Kept {}, global)?;
         let named = |tree| KeptTree {
             module: Some(self.name().to_owned()),
             node: self.node().map(str::to_owned),
             ..tree
         };
-        Ok(kept.into_iter().map(named).collect())
+        response.kept = response.kept.into_iter().map(named).collect();
+        Ok(response)
     }
 }
 
@@ -156,7 +157,7 @@ fn look(
     name: Option<&str>,
     cluster: &ClusterStatus,
     global: &Global,
-) -> Result<Vec<(Keeper, Vec<KeptTree>)>, Failure> {
+) -> Result<Vec<(Keeper, Kept)>, Failure> {
     let mut found = Vec::new();
     let mut last = None;
     for keeper in keepers(name, cluster, global)? {
@@ -253,19 +254,28 @@ fn waive(name: &str, args: &KeptArgs, global: &Global) -> Outcome {
         .into_iter()
         .filter(is_chosen)
     {
-        match keeper.ask::<Waived>(Request::KeptWaive { dry_run }, global) {
-            Ok(Waived { waived: true, .. }) => {}
+        let at_risk = match keeper.ask::<Waived>(Request::KeptWaive { dry_run }, global) {
+            Ok(Waived {
+                waived: true,
+                at_risk,
+                ..
+            }) => at_risk,
             Ok(_) => continue,
             Err(err) => {
                 last_error = Some(err);
                 continue;
             }
-        }
+        };
         let node = keeper.node().unwrap_or("this node");
         if global.json {
             let node = keeper.node();
-            output::object(&json!({ "module": name, "node": node, "dry_run": dry_run }));
+            output::object(
+                &json!({ "module": name, "node": node, "dry_run": dry_run, "at_risk": at_risk }),
+            );
         } else if dry_run {
+            for data in &at_risk {
+                output::text(&render::data_at_risk(node, data));
+            }
             output::line(&format!(
                 "the resync of {name} would discard the data that only {node} has; nothing was changed"
             ));
@@ -295,22 +305,32 @@ fn list(name: Option<&str>, global: &Global) -> Outcome {
         Err(_) if !states.is_empty() => Vec::new(),
         other => other?,
     };
-    let all: Vec<KeptTree> = found.into_iter().flat_map(|(_, trees)| trees).collect();
+    let all: Vec<&KeptTree> = found.iter().flat_map(|(_, trees)| &trees.kept).collect();
+    let pending: Vec<(&Keeper, &PendingCopy)> = found
+        .iter()
+        .flat_map(|(keeper, response)| response.pending.iter().map(move |copy| (keeper, copy)))
+        .collect();
     if global.json {
         let named = |(name, state): &(String, Shown)| {
             let mut state = json!(state);
             state["module"] = json!(name);
             state
         };
+        let pending = pending.iter().map(|(keeper, copy)| {
+            json!({ "module": keeper.name(), "node": keeper.node(), "path": copy.path, "error": copy.error })
+        });
         output::object(
-            &json!({ "kept": all, "consistent": states.iter().map(named).collect::<Vec<_>>() }),
+            &json!({ "kept": all, "pending": Vec::from_iter(pending), "consistent": states.iter().map(named).collect::<Vec<_>>() }),
         );
         return Ok(());
     }
     states
         .iter()
         .for_each(|(name, state)| output::text(&render::consistent(name, state)));
-    if all.is_empty() && !states.is_empty() {
+    for (keeper, copy) in &pending {
+        output::text(&render::pending_copy(keeper.name(), keeper.node(), copy));
+    }
+    if all.is_empty() && !(states.is_empty() && pending.is_empty()) {
         return Ok(());
     }
     if all.is_empty() {
@@ -326,7 +346,7 @@ fn list(name: Option<&str>, global: &Global) -> Outcome {
 fn keeper_of(name: Option<&str>, id: &str, what: &str, global: &Global) -> Result<Keeper, Failure> {
     let found = look(name, &cluster(global)?, global)?
         .into_iter()
-        .find(|(_, trees)| trees.iter().any(|tree| tree.id == id));
+        .find(|(_, trees)| trees.kept.iter().any(|tree| tree.id == id));
     found.map(|(keeper, _)| keeper).ok_or_else(|| {
         let (why, cure) = (
             "nothing of that name is kept",

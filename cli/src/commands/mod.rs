@@ -1,6 +1,7 @@
 //! The commands, those of one kind in a file.
 
 mod config;
+mod declines;
 mod fence;
 mod help;
 mod import;
@@ -19,10 +20,11 @@ mod verify;
 
 use crate::args::{Cli, Command, Global};
 use crate::demo;
-use fsrepl::node::options::Outcome;
+use fsrepl::report::Failure;
+use std::process::ExitCode;
 
 /// Runs the command that was asked for.
-pub fn run(cli: &Cli) -> Outcome {
+pub fn run(cli: &Cli) -> Result<ExitCode, Failure> {
     let global = &cli.global;
     if matches!(
         cli.command,
@@ -31,7 +33,7 @@ pub fn run(cli: &Cli) -> Outcome {
     {
         step_aside(global);
     }
-    match &cli.command {
+    let outcome = match &cli.command {
         Command::Mount(args) => process::mount(args, global),
         Command::Receive(args) => process::receive(args, global),
         Command::Status(args) => status::status(args, global),
@@ -56,7 +58,7 @@ pub fn run(cli: &Cli) -> Outcome {
         Command::Support(args) => support::run(args, global),
         Command::Sync(args) => replica::sync(args, global),
         Command::Resync(args) => replica::resync(args, global),
-        Command::Verify(args) => verify::run(args, global),
+        Command::Verify(args) => return verify::run(args, global),
         Command::Kept(args) => kept::run(args, global),
         Command::Release(args) => replica::release(args, global),
         Command::Daemon(args) => process::daemon(args, global),
@@ -76,7 +78,8 @@ pub fn run(cli: &Cli) -> Outcome {
         Command::Completions(args) => help::completions(args),
         Command::Man(args) => help::man(args),
         Command::DemoPart(part) => demo::part(part),
-    }
+    };
+    outcome.map(|()| ExitCode::SUCCESS)
 }
 
 /// Whoever stands in a replicated directory when its node leaves it is ended, and this command is to tell what came of that.

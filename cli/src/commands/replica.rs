@@ -2,6 +2,7 @@
 //! would take.
 //! At last `release` makes it a plain directory again.
 
+use super::declines::Declines;
 use crate::args::{Global, Gone, ReleaseArgs, ResyncArgs, SyncArgs};
 use crate::engine::Request;
 use crate::engine::api::{Confirmed, Status, Synced};
@@ -38,6 +39,11 @@ pub fn sync(args: &SyncArgs, global: &Global) -> Outcome {
         crate::stream::line(
             "understudy: warning: only this node was flushed, because no secondary is in sync; see `understudy status`",
         );
+    } else {
+        output::line(&format!(
+            "{} is flushed to disk on both nodes",
+            replica.name()
+        ));
     }
     Ok(())
 }
@@ -85,6 +91,7 @@ fn until_in_sync(replica: &Replica, args: &ResyncArgs, global: &Global, start: I
     let bar = std::io::stderr().is_terminal().then(bar);
     // A full resync has already been followed to its end.
     let mut began = args.full;
+    let mut declines = Declines::default();
     loop {
         let status: Status = replica.ask(Request::Status {}, ANSWER, global)?;
         began |= status.state != State::Prim || start.elapsed() > Duration::from_secs(2);
@@ -94,6 +101,7 @@ fn until_in_sync(replica: &Replica, args: &ResyncArgs, global: &Global, start: I
             }
             return Ok(());
         }
+        declines.check(replica.name(), &status)?;
         if let Some(bar) = &bar {
             show(bar, &status);
         }

@@ -322,6 +322,7 @@ pub fn together(views: &[View], names: &[String]) -> Option<View> {
         holding,
         congestion: views.iter().find_map(|view| view.congestion),
         unrepaired_differences: views.iter().map(|view| view.unrepaired_differences).sum(),
+        verifying: views.iter().any(|view| view.verifying),
         resync_blocked: views.iter().find_map(|view| view.resync_blocked.clone()),
         resync: Resync::sum(views.iter().map(|view| &view.resync)),
         told: views.iter().flat_map(|view| view.told.clone()).collect(),

@@ -75,6 +75,8 @@ pub enum Event {
     PeerForgotten,
     /// Whether the other node would run the application with another configuration than is wanted here.
     PeerStale(bool),
+    /// Whether a verify or repair is running on this node.
+    Verifying(bool),
     /// The operator.
     Command(Command),
 }

@@ -245,6 +245,10 @@ impl Machine {
                 view.peer_stale = stale;
                 None
             }
+            Event::Verifying(is_verifying) => {
+                view.is_verifying = is_verifying;
+                None
+            }
             Event::PeerForgotten => {
                 view.peer = None;
                 None

@@ -74,6 +74,9 @@ pub struct View {
     pub trouble: Option<Trouble>,
     /// The peer would run the application with another configuration than is wanted here.
     pub peer_stale: bool,
+    /// A verify or repair is running. A failback would interrupt it, and could return the module to
+    /// the damaged copy.
+    pub is_verifying: bool,
     /// The peer gave this node the lead in order, and was not in sync with it since.
     pub handed: bool,
     /// When this is over, stay stopped.
@@ -108,6 +111,7 @@ impl View {
             why: String::new(),
             trouble: None,
             peer_stale: false,
+            is_verifying: false,
             handed: false,
             then_stop: false,
             stops_all: false,
@@ -403,7 +407,7 @@ guards! {
     GIVEN_UP "secondary lost, not to be stopped" |view| !ready(view) && !view.then_stop;
     PREFERRED_READY "preferred node ready and steady, with the same configuration" |view| {
         let preferred = view.policy.preferred.is_some_and(|node| node != view.node);
-        preferred && view.policy.failback && view.policy.failover && view.steady && ready(view) && !view.peer_stale
+        preferred && view.policy.failback && view.policy.failover && view.steady && ready(view) && !view.peer_stale && !view.is_verifying
     };
     ACCEPT_FIRST "accepts: first; no data anywhere, peer serves nothing" |view| {
         let nothing = view.relation().is_none_or(|relation| relation == Relation::Empty);

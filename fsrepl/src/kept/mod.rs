@@ -10,7 +10,7 @@ mod differing;
 mod newest;
 mod selected;
 
-pub use aside::{announce, count, move_aside};
+pub use aside::{announce, count, move_aside, weigh};
 pub use changed::{fits_whole, keep_changes, names_anything};
 pub use copy::CopyError;
 pub use differing::preserve;

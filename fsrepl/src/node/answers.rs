@@ -72,6 +72,8 @@ pub(super) fn primary(shared: &Arc<Shared>, request: Request) -> Result<Value, F
         }
         Request::Resync { full: false } => {
             shared.primary.drop_peer("a resync was asked for", "asked");
+            // Without a session, the next attempt would otherwise wait for the reconnect backoff.
+            shared.retry.ring();
             say(DONE)
         }
         Request::Kept {} => say(Kept {
@@ -79,6 +81,8 @@ pub(super) fn primary(shared: &Arc<Shared>, request: Request) -> Result<Value, F
             kept: kept(shared),
             consistent: None,
             crash_consistent: false,
+            last_sync: shared.identity.lock().last_sync.clone(),
+            pending: Vec::new(),
         }),
         Request::KeptExport { id, to } => say(keeping::export(
             &hidden_of(shared)?,
@@ -93,6 +97,7 @@ pub(super) fn primary(shared: &Arc<Shared>, request: Request) -> Result<Value, F
         Request::KeptWaive { .. } => say(Waived {
             schema: SCHEMA,
             waived: false,
+            at_risk: Vec::new(),
         }),
         Request::Verify(request) => say(super::verify::begin(shared, request)?),
         Request::VerifyRelease {} => {
@@ -147,6 +152,7 @@ fn watch(shared: &Arc<Shared>, seen: u64, patience: Duration) -> View {
         unrepaired_differences: shared.verify.brief().map_or(0, |verify| {
             verify.left_count.unwrap_or(verify.difference_count)
         }),
+        verifying: shared.verify.brief().is_some_and(|verify| verify.running),
         role: "primary".into(),
         serving: shared.mounted.load(SeqCst),
         session: shared.primary.attached().is_some(),
@@ -267,6 +273,10 @@ fn status(shared: &Arc<Shared>) -> Status {
         ("acknowledged", acked),
         ("operations_sent", counters.operations.load(Relaxed)),
         ("bytes_sent", counters.bytes.load(Relaxed)),
+        (
+            super::api::SECONDARY_FAILURES,
+            counters.secondary_failures.load(Relaxed),
+        ),
         ("on_way_operations", way.operations as u64),
         ("on_way_bytes", way.bytes),
         ("on_way_milliseconds", age.as_millis() as u64),

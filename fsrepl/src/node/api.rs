@@ -199,6 +199,9 @@ pub struct View {
     /// Differences that the last verify found and did not repair.
     #[serde(default)]
     pub unrepaired_differences: u64,
+    /// A verify or repair is running.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub verifying: bool,
     /// Why the secondary declines the resync. Unlike `reason`, it does not change between attempts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resync_blocked: Option<String>,
@@ -223,6 +226,9 @@ pub struct View {
 
 /// The reason code of a secondary that cannot preserve its data, and therefore declines the resync.
 pub const RESYNC_BLOCKED: &str = "resync_blocked";
+
+/// The key in [`Status::counters`] that counts the sessions which the secondary ended with an error.
+pub const SECONDARY_FAILURES: &str = "secondary_failures";
 
 /// The codes by which a secondary of a former version, which says no cause, turns its primary away.
 const FORMER_REFUSALS: [&str; 8] = [
@@ -421,6 +427,31 @@ pub struct Kept {
     pub consistent: Option<Shown>,
     /// The data is outdated and only guaranteed to hold flushed writes.
     pub crash_consistent: bool,
+    /// A time at which this replica was in sync (RFC 3339); it may also have been in sync later.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_sync: Option<String>,
+    /// Conflict copies that must be made or waived before the next resync, one per directory.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pending: Vec<PendingCopy>,
+}
+
+/// A conflict copy that is required and does not exist yet.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct PendingCopy {
+    /// The replicated directory.
+    pub path: PathBuf,
+    /// Why the last attempt failed; `None` if none has.
+    pub error: Option<String>,
+}
+
+/// The content of a replicated directory. A waiver discards the part that the primary lacks.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct DataAtRisk {
+    pub path: PathBuf,
+    pub files: u64,
+    pub bytes: u64,
+    /// The most recently modified files, newest first.
+    pub newest_files: Vec<NewestFile>,
 }
 
 /// To [`Request::KeptExport`].
@@ -445,11 +476,14 @@ pub struct PutBack {
 }
 
 /// The response to [`Request::KeptWaive`].
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Waived {
     pub schema: u32,
     /// True if a conflict copy was outstanding.
     pub waived: bool,
+    /// After a dry run, the affected directories that could be read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub at_risk: Vec<DataAtRisk>,
 }
 
 /// To [`Request::Sync`].
@@ -608,6 +642,10 @@ impl Together for Waived {
         Waived {
             schema: SCHEMA,
             waived: answers.iter().any(|(_, one)| one.waived),
+            at_risk: answers
+                .into_iter()
+                .flat_map(|(_, one)| one.at_risk)
+                .collect(),
         }
     }
 }
@@ -639,10 +677,17 @@ impl Together for Kept {
     fn together(answers: Vec<(String, Kept)>) -> Kept {
         let mut whole = Kept {
             schema: SCHEMA,
+            // `None` sorts first, so one unknown time makes the result unknown.
+            last_sync: answers
+                .iter()
+                .map(|(_, one)| one.last_sync.clone())
+                .min()
+                .flatten(),
             ..Kept::default()
         };
         for (name, answer) in answers {
             whole.consistent = whole.consistent.or(answer.consistent);
+            whole.pending.extend(answer.pending);
             whole.crash_consistent |= answer.crash_consistent;
             whole
                 .kept

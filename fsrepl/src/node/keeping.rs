@@ -1,6 +1,6 @@
 //! What operators ask about kept trees: of an engine, or of a directory on which none runs.
 
-use super::api::{DONE, Exported, Kept, KeptTree, Request, SCHEMA, say};
+use super::api::{DONE, DataAtRisk, Exported, Kept, KeptTree, PendingCopy, Request, SCHEMA, say};
 use super::consistency;
 use crate::apply::HIDDEN;
 use crate::identity::Identity;
@@ -123,6 +123,31 @@ pub fn offline(dir: &Path) -> Result<Kept, Failure> {
             .and_then(|identity| consistency::snapshot_status(&hidden, identity, None)),
         crash_consistent: identity
             .is_some_and(|identity| consistency::is_crash_consistent(&hidden, identity)),
+        last_sync: identity.and_then(|identity| identity.last_sync.clone()),
+        pending: Vec::from_iter(
+            identity
+                .is_some_and(Identity::needs_conflict_copy)
+                .then(|| PendingCopy {
+                    path: dir.to_owned(),
+                    error: None,
+                }),
+        ),
+    })
+}
+
+/// Walks the replicated directory `dir`. Returns `None` if it cannot be read, which must not prevent
+/// a waiver: a failing disk is one reason for it.
+pub(super) fn data_at_risk(dir: &Path) -> Option<DataAtRisk> {
+    credentials::as_root();
+    let (total, newest_files) = std::fs::File::open(dir)
+        .and_then(|root| kept::weigh(root.as_fd(), kept::Budget::of(u64::MAX)))
+        .inspect_err(|err| tracing::warn!(%err, "cannot list the data that a waiver affects"))
+        .ok()??;
+    Some(DataAtRisk {
+        path: dir.to_owned(),
+        files: total.files,
+        bytes: total.bytes,
+        newest_files,
     })
 }
 

@@ -1,8 +1,8 @@
 //! The secondary: from the command line to a directory that follows a primary, and back.
 
 use super::api::{
-    DONE, Kept, KeptTree, PutBack, Recorded, Request, SCHEMA, Status, VerifyRequest, View, Waived,
-    say,
+    DONE, Kept, KeptTree, PendingCopy, PutBack, Recorded, Request, SCHEMA, Status, VerifyRequest,
+    View, Waived, say,
 };
 use super::follow::Follower;
 use super::identity::Identity;
@@ -191,6 +191,11 @@ fn answer(follower: &Arc<Follower>, request: Request) -> Result<Value, Failure> 
             kept: kept(follower),
             consistent: follower.consistent(),
             crash_consistent: follower.is_crash_consistent(),
+            last_sync: follower.identity().and_then(|identity| identity.last_sync),
+            pending: Vec::from_iter(has_pending_copy(follower).then(|| PendingCopy {
+                path: follower.options.dir.clone(),
+                error: follower.resync_blocked(),
+            })),
         }),
         Request::KeptExport { id, to } => say(keeping::export(
             follower.hidden(),
@@ -209,6 +214,11 @@ fn answer(follower: &Arc<Follower>, request: Request) -> Result<Value, Failure> 
         }),
         Request::KeptWaive { dry_run } => say(Waived {
             schema: SCHEMA,
+            at_risk: Vec::from_iter(
+                (dry_run && has_pending_copy(follower))
+                    .then(|| keeping::data_at_risk(&follower.options.dir))
+                    .flatten(),
+            ),
             waived: follower.waive_conflict_copy(dry_run).map_err(|err| {
                 let hint = "check the file system of the directory";
                 Failure::new(
@@ -237,6 +247,12 @@ fn answer(follower: &Arc<Follower>, request: Request) -> Result<Value, Failure> 
             on_the_primary("cannot do that", "ask on the primary")
         }
     }
+}
+
+/// Returns true if a conflict copy is outstanding, that is, if there is one to waive.
+fn has_pending_copy(follower: &Follower) -> bool {
+    let dry_run = true;
+    follower.waive_conflict_copy(dry_run) == Ok(true)
 }
 
 fn kept(follower: &Follower) -> Vec<KeptTree> {

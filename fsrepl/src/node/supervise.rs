@@ -289,6 +289,7 @@ fn take_checkpoint(shared: &Arc<Shared>) -> bool {
     let birth = ObjectId(table.birth_floor().0 - 1);
     shared.activity_log.cut(birth);
     wait_for_numbers(&shared.activity_log);
+    let began = std::time::SystemTime::now();
     let mirrored = shared.mirrored();
     let (seq, _) = shared.primary.progress();
     // A time that exists only in memory would be behind the watermark and on no disk.
@@ -307,7 +308,11 @@ fn take_checkpoint(shared: &Arc<Shared>) -> bool {
         .map_err(Into::into)
         .and_then(|()| table.commit(if both { birth } else { table.floor() }));
     faults::point("checkpoint-committed");
-    if both && let Err(why) = shared.store_identity(|identity| identity.checkpoint = number) {
+    let record = |identity: &mut Identity| {
+        identity.checkpoint = number;
+        identity.last_sync = Some(humantime::format_rfc3339_millis(began).to_string());
+    };
+    if both && let Err(why) = shared.store_identity(record) {
         tracing::error!(%why, "the checkpoint could not be counted");
     }
     let trimmed = kept.and_then(|()| {

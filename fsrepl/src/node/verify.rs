@@ -43,6 +43,8 @@ pub(super) fn begin(
     let job = Arc::new(VerifyJob::new(request));
     let (own, shared) = (job.clone(), shared.clone());
     let work = move || {
+        // A daemon postpones failback while a verify is running.
+        shared.status.changed();
         let outcome = work(&shared, &own);
         if let Err(why) = &outcome {
             tracing::warn!(%why, "the verify ended before its end");

@@ -112,6 +112,8 @@ pub struct Counters {
     pub given: AtomicU64,
     /// Bytes sent, sealed.
     pub bytes: AtomicU64,
+    /// Sessions that the secondary ended with an error.
+    pub secondary_failures: AtomicU64,
 }
 
 /// Replication of one module, seen from the node where the application runs.

@@ -40,6 +40,8 @@ fn with_blocked_resync(lab: &Arc<Lab>) -> Rig {
     let (code, output) = first.try_operate(["kept", MODULE, "waive"]);
     assert_eq!(code, Some(3), "nothing to waive: {output}");
     second.operate(["stop", MODULE, "--node", second.name]);
+    let status = second.wait("stopped", SOON, |shown| shown["state"] == "STOP");
+    let stopped = status["since"].as_str().expect("a time").to_owned();
     first.wait_state("ALONE", SOON);
     fs::write(ballast(&rig), vec![1; BALLAST_SIZE]).expect("write the ballast");
     fs::write(first.seen().join("unique"), pattern(DATA_SIZE)).expect("write a file");
@@ -48,7 +50,14 @@ fn with_blocked_resync(lab: &Arc<Lab>) -> Rig {
     let second = &rig.site.nodes[1];
     second.order_here("start");
     second.wait("outdated", SOON, |shown| shown["reason_code"] == "outdated");
-    second.operate(["promote", MODULE, "--accept", "outdated"]);
+    let output = second.operate(["promote", MODULE, "--accept", "outdated"]);
+    let reported = output
+        .split_once("up to date (at ")
+        .and_then(|(_, rest)| rest.split_once(' '));
+    assert!(
+        reported.is_some_and(|(time, _)| time <= stopped.as_str()),
+        "{output}"
+    );
     rig.boot(0);
     wait_until_blocked(&rig);
     rig
@@ -92,5 +101,31 @@ fn the_operator_can_waive_the_copy() {
         rig.site.wait_roles(1);
         assert!(rig.conflict_copies(0).is_empty());
         assert!(!rig.replicas(0)[0].join("unique").exists());
+    });
+}
+
+#[test]
+fn commands_report_a_blocked_resync_and_the_affected_data() {
+    scenario("c-conflict-report", LIMIT, |lab| {
+        let rig = with_blocked_resync(lab);
+        for node in &rig.site.nodes {
+            let (code, output) = node.try_operate(["resync", MODULE]);
+            assert_eq!(code, Some(3), "{output}");
+            assert!(output.contains("not enough free space"), "{output}");
+            let output = node.operate(["kept", MODULE]);
+            assert!(output.contains("outstanding conflict copy"), "{output}");
+            let output = node.operate(["kept", MODULE, "waive", "--dry-run"]);
+            assert!(output.contains("20.0 MiB  unique"), "{output}");
+        }
+        let primary = &rig.site.nodes[1];
+        let (code, output) = primary.try_operate(["resync", MODULE, "--full"]);
+        assert_eq!(code, Some(3), "{output}");
+        assert!(output.contains("not enough free space"), "{output}");
+
+        // Earlier failures do not count once their cause has been removed.
+        fs::remove_file(ballast(&rig)).expect("remove the ballast");
+        primary.operate(["resync", MODULE]);
+        let output = primary.operate(["kept", MODULE]);
+        assert!(!output.contains("outstanding"), "{output}");
     });
 }

@@ -122,3 +122,31 @@ fn repair_of_several_directories_preserves_all_before_it_overwrites_any() {
         site.must_be_equal();
     });
 }
+
+/// The comparison after the swap takes longer than `settle`.
+#[test]
+fn failback_waits_for_a_repair_from_the_other_node() {
+    scenario("c-repair-failback", LIMIT, |lab| {
+        let setup = Setup {
+            failback: true,
+            times: "settle = \"3s\"",
+            ..Setup::USUAL
+        };
+        let site = Site::in_sync(lab, setup);
+        let content = pattern(6 << 20);
+        fs::write(site.nodes[0].seen().join("victim"), &content).expect("write");
+        site.nodes[0].operate(["sync", MODULE]);
+        rot(&site.nodes[0].bare().join("victim"), 70_000);
+
+        let options = ["--repair", "--source", "b", "--max-rate", "1MiB/s"];
+        let (code, result) = verify(&site, 0, &options);
+        assert_eq!(
+            (code, result["left_count"].as_u64()),
+            (Some(5), Some(0)),
+            "{result}"
+        );
+        site.wait_roles(0);
+        assert!(site.nodes[1].codes().contains(&"failback".to_owned()));
+        assert!(fs::read(site.nodes[0].seen().join("victim")).expect("read") == content);
+    });
+}

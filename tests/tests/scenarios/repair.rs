@@ -130,6 +130,10 @@ fn repair_from_the_damaged_primary_keeps_the_good_version() {
         let (code, text) = run(&pair.a, &["verify", "pair", "--repair"]);
         assert_eq!(code, Some(5), "{text}");
         assert!(
+            text.contains("2 differences were repaired") && !text.contains("understudy: "),
+            "{text}"
+        );
+        assert!(
             text.contains("source of the repair is the primary"),
             "{text}"
         );
@@ -371,6 +375,8 @@ fn repair_from_the_secondary_of_a_stand_alone_pair() {
         assert!(text.contains("verify pair --preserve"), "{text}");
 
         let (code, result) = verify(&pair.a, &["--preserve"]);
+        let hint = result["hint"].as_str().expect("a hint");
+        assert!(!hint.contains("--preserve"), "{hint}");
         assert_eq!(
             (code, found(&result)),
             (Some(5), vec!["content /file".to_owned()])
@@ -401,5 +407,19 @@ fn repair_from_the_secondary_of_a_stand_alone_pair() {
         assert_repaired(verify(&pair.b, &["--repair"]));
         assert_content(&on_a.join("file"), &pattern(SIZE));
         assert_content(&pair.b.view(&pair.dir_b).join("file"), &pattern(SIZE));
+    });
+}
+
+#[test]
+fn preserve_recommends_the_next_step() {
+    scenario("repair-next-step", LIMIT, |lab| {
+        let pair = pair_with_files(lab, &["file"]);
+        rot(&backing(&pair.b, &pair.dir_b).join("file"), 9);
+        let (code, text) = run(&pair.a, &["verify", "pair", "--preserve"]);
+        assert_eq!(code, Some(5), "{text}");
+        assert!(
+            text.contains("kept pair export") && !text.contains("--preserve"),
+            "{text}"
+        );
     });
 }

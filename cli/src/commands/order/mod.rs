@@ -18,6 +18,10 @@ use std::time::{Duration, Instant};
 const LOOK: Duration = Duration::from_millis(200);
 /// Nothing moves for so long: it will not go on by itself.
 const SETTLED: Duration = Duration::from_secs(4);
+/// Introduces the data loss of a promotion that has succeeded.
+const LOSS_ACCEPTED: &str = "accepted as lost";
+/// Introduces the data loss of a promotion whose result is not known.
+const LOSS_PENDING: &str = "lost if the promotion succeeds";
 
 pub fn start(args: &OrderArgs, global: &Global) -> Outcome {
     Given::new(Order::Start, &args.module, args.node.as_deref(), &args.pace).carry(global)
@@ -105,16 +109,18 @@ impl<'a> Given<'a> {
 
     fn carry(&self, global: &Global) -> Outcome {
         let before = node::module(global, self.module)?;
+        let mut loss = None;
         match self.accept {
             // Where there are copies already, the daemon refuses the word.
             Some(Accept::First) if before.is_new() => {
                 look(&before, self.node, self.replace, global)?
             }
-            Some(accept) => self.tell_loss(accept, &before, global),
+            Some(accept) => loss = Some(self.describe_loss(accept, &before, global)),
             None => {}
         }
         if self.pace.dry_run {
             let answer = self.ask(global)?;
+            self.report_loss(loss.as_deref(), LOSS_PENDING, global);
             tell_dry(self.module, self.order.verb(), &answer, global);
             return Ok(());
         }
@@ -136,16 +142,32 @@ impl<'a> Given<'a> {
             targets: told(&answer),
             before,
         };
+        let loss = loss.as_deref();
         match &mut steps {
-            Some(steps) => self.follow(&goal, steps, started, global)?,
-            None => self.tell_ordered(&answer, global),
+            Some(steps) => {
+                let now = self
+                    .follow(&goal, steps, started, global)
+                    .inspect_err(|failure| {
+                        // The promotion continues after a timeout.
+                        if failure.kind == FailureKind::TimedOut {
+                            self.report_loss(loss, LOSS_PENDING, global);
+                        }
+                    })?;
+                self.report_loss(loss, LOSS_ACCEPTED, global);
+                self.tell_done(&now, started, global);
+            }
+            None => {
+                self.report_loss(loss, LOSS_PENDING, global);
+                self.tell_ordered(&answer, global);
+            }
         }
         not_told(self.module, &answer)
     }
 
-    fn tell_loss(&self, accept: Accept, before: &ModuleStatus, global: &Global) {
+    /// Describes the data that the promotion gives up. Must be called before the promotion, which
+    /// discards the pre-resync snapshot.
+    fn describe_loss(&self, accept: Accept, before: &ModuleStatus, global: &Global) -> String {
         let target = self.node.unwrap_or(&before.node);
-        let mut text = words(accept, before, target);
         let request = Request::Engine(ToEngine {
             module: self.module.to_owned(),
             node: Some(target.to_owned()),
@@ -153,11 +175,20 @@ impl<'a> Given<'a> {
             request: engine::Request::Kept {},
         });
         // If the target is unreachable, the promotion itself reports that.
-        if let Ok(kept) = node::ask::<Forwarded<Kept>>(global, &request, node::ANSWER)
-            && let Some(note) = promotion_note(self.module, &kept.answer)
-        {
-            text = format!("{text}; {note}");
+        let kept = node::ask::<Forwarded<Kept>>(global, &request, node::ANSWER)
+            .map_or_else(|_| Kept::default(), |response| response.answer);
+        let text = words(accept, before, target, kept.last_sync.as_deref());
+        match promotion_note(self.module, &kept) {
+            Some(note) => format!("{text}; {note}"),
+            None => text,
         }
+    }
+
+    fn report_loss(&self, loss: Option<&str>, label: &str, global: &Global) {
+        let (Some(accept), Some(loss)) = (self.accept, loss) else {
+            return;
+        };
+        let text = format!("{label}: {loss}");
         if global.json {
             output::object(
                 &json!({ "event": "loss", "accept": cluster::failover::Accept::from(accept), "text": text }),
@@ -182,7 +213,13 @@ impl<'a> Given<'a> {
         });
     }
 
-    fn follow(&self, goal: &Goal, steps: &mut Steps, started: Instant, global: &Global) -> Outcome {
+    fn follow(
+        &self,
+        goal: &Goal,
+        steps: &mut Steps,
+        started: Instant,
+        global: &Global,
+    ) -> Result<ModuleStatus, Failure> {
         let mut stuck: Option<Instant> = None;
         let mut now = goal.before.clone();
         loop {
@@ -197,8 +234,7 @@ impl<'a> Given<'a> {
             match progress {
                 Progress::Arrived => {
                     steps.take(Duration::from_millis(1));
-                    self.tell_done(&now, started, global);
-                    return Ok(());
+                    return Ok(now);
                 }
                 Progress::Failed(why) => {
                     return Err(self.ended(
@@ -368,7 +404,7 @@ fn look(
         node: target.map(str::to_owned),
     };
     let found: Sides = node::ask(global, &asked, node::ANSWER)?;
-    let words = words(Accept::First, module, &found.target);
+    let words = words(Accept::First, module, &found.target, None);
     if global.json {
         let mut event = json!(found);
         event["event"] = json!("loss");
@@ -428,7 +464,7 @@ fn side(side: &SideOf) -> String {
 }
 
 /// `target` becomes primary.
-fn words(accept: Accept, module: &ModuleStatus, target: &str) -> String {
+fn words(accept: Accept, module: &ModuleStatus, target: &str, last_sync: Option<&str>) -> String {
     let here = module.on(target);
     let other = module
         .other(target)
@@ -441,30 +477,30 @@ fn words(accept: Accept, module: &ModuleStatus, target: &str) -> String {
             .collect::<Vec<_>>()
             .join(", "),
     };
-    let since = here
-        .and_then(|on| on.since.as_deref())
-        .map(|since| format!(" (as it is since {since})"))
+    // The time of the last state change would understate the age: a restart resets it.
+    let since = last_sync
+        .map(|time| format!(" (at {time} or later)"))
         .unwrap_or_default();
     match accept {
         Accept::First => format!(
             "{target} is the good side: {directories} on {other} becomes a copy of it, and what lies there on {other} now is replaced"
         ),
         Accept::Outdated if here.is_some_and(|on| on.reason_code == "may_lag") => format!(
-            "accepted as lost: the last changes of {other}, flushed ones too: up to {} s and {} a directory if it has died, and all that it wrote \
+            "the last changes of {other}, flushed ones too: up to {} s and {} a directory if it has died, and all that it wrote \
              since if it is only cut off; when {other} returns, they are kept aside there (`understudy kept`)",
             fsrepl::limits::AHEAD_AGE.as_secs(),
             crate::render::bytes(fsrepl::limits::AHEAD_BYTES)
         ),
         Accept::Outdated => format!(
-            "accepted as lost: everything that {other} wrote after {target} was last up to date{since}; \
+            "everything that {other} wrote after {target} was last up to date{since}; \
              when {other} returns, its own changes are kept aside there (`understudy kept`) and its directories become a copy of {target}'s"
         ),
         Accept::Inconsistent => format!(
-            "accepted as lost: the copy on {target} was never finished{since}, so files are of different moments or missing, and the application \
+            "the copy on {target} was never finished, so files are of different moments or missing, and the application \
              may not start or may find damage; when {other} returns, its own data is kept aside there and its directories become a copy of {target}'s"
         ),
         Accept::Split => format!(
-            "accepted as lost: what {other} wrote while both nodes went on alone; it is kept aside on {other} (`understudy kept`), \
+            "what {other} wrote while both nodes went on alone; it is kept aside on {other} (`understudy kept`), \
              and its directories become a copy of {target}'s"
         ),
     }
@@ -512,20 +548,20 @@ mod tests {
             "nodes": [{ "node": "a", "since": "2026-11-23T20:00:00Z" }, { "node": "b" }],
         }))
         .expect("a module");
-        let first = words(Accept::First, &module, "a");
+        let first = words(Accept::First, &module, "a", None);
         assert_eq!(
             first,
             "a is the good side: /srv/db on b becomes a copy of it, and what lies there on b now is replaced"
         );
         assert!(
-            words(Accept::Outdated, &module, "a").contains(
-                "everything that b wrote after a was last up to date (as it is since 2026"
+            words(Accept::Outdated, &module, "a", Some("2026-01-02T03:04:05Z")).contains(
+                "everything that b wrote after a was last up to date (at 2026-01-02T03:04:05Z or later)"
             )
         );
         for accept in [Accept::Outdated, Accept::Inconsistent, Accept::Split] {
-            let text = words(accept, &module, "a");
+            let text = words(accept, &module, "a", None);
             assert!(
-                text.starts_with("accepted as lost: ") && text.contains("kept aside"),
+                !text.contains("2026") && text.contains("kept aside"),
                 "{text}"
             );
         }

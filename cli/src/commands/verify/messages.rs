@@ -79,19 +79,28 @@ pub fn plan(subject: &Subject, source: Side, args: &VerifyArgs) -> String {
 }
 
 /// Explains how to proceed after differences were found.
-pub fn guidance(subject: &Subject) -> String {
+pub fn guidance(subject: &Subject, status: &VerifyStatus) -> String {
     let repair = |side| subject.command(&format!("--repair --source {}", subject.source(side)));
     let effect = if subject.is_module {
         "swaps the roles"
     } else {
         "prints the steps"
     };
+    let inspect = if status.conflict_copies.is_empty() {
+        let command = subject.command("--preserve");
+        format!(
+            "read the listed files in the replicated directory on each node,\nor save them as conflict copies:\n    {command}"
+        )
+    } else {
+        format!(
+            "export the conflict copies:\n    understudy kept {} export ID DIR",
+            subject.name
+        )
+    };
     format!(
         "\nverify cannot determine which copy is correct: either node may hold the damaged one.\n\
-         To inspect both versions, read the listed files in the replicated directory on each node,\n\
-         or save them as conflict copies:\n    {}\n\
+         To inspect both versions, {inspect}\n\
          Then name the node that has the correct data. The overwritten version is kept.\n    {}\n    {}    # {effect}\n",
-        subject.command("--preserve"),
         repair(Side::Primary),
         repair(Side::Secondary),
     )
@@ -158,14 +167,21 @@ pub fn outcome(subject: &Subject, source: Side, status: &VerifyStatus) -> Outcom
     let source = subject
         .node(source)
         .map_or_else(|| format!("the {source}"), str::to_owned);
+    let inspect = if status.conflict_copies.is_empty() {
+        format!(
+            "the files on both nodes (`{}` saves both versions)",
+            subject.command("--preserve")
+        )
+    } else {
+        format!("the conflict copies (`understudy kept {name}` lists them)")
+    };
     let (cause, hint) = match status.left_count {
         None => (
             format!(
                 "{count} differences were found, and verify cannot determine which copy is correct"
             ),
             format!(
-                "inspect the files on both nodes (`{}` saves both versions), then run `{}` with the node that has the correct data",
-                subject.command("--preserve"),
+                "inspect {inspect}, then run `{}` with the node that has the correct data",
                 subject.command(&format!(
                     "--repair --source {}|{}",
                     subject.source(Side::Primary),

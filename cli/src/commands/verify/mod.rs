@@ -5,6 +5,7 @@
 
 mod messages;
 
+use super::declines::Declines;
 use crate::args::{Global, ResyncArgs, VerifyArgs};
 use crate::engine::Request;
 use crate::engine::api::{
@@ -23,6 +24,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use std::io::IsTerminal;
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
@@ -33,7 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time allowed for a swap and the resync that follows it.
 const SWAP_TIMEOUT: Duration = Duration::from_secs(600);
 
-pub fn run(args: &VerifyArgs, global: &Global) -> Outcome {
+/// Returns the exit code, which is non-zero after a successful repair, because the copies differed.
+pub fn run(args: &VerifyArgs, global: &Global) -> Result<ExitCode, Failure> {
     let replica = Replica::find(&args.name, args.directory.as_deref(), global)?;
     let name = replica.name();
     if args.stop {
@@ -42,7 +45,7 @@ pub fn run(args: &VerifyArgs, global: &Global) -> Outcome {
         if global.json {
             output::object(&json!({ "name": name, "stopped": stopped }));
         }
-        return Ok(());
+        return Ok(ExitCode::SUCCESS);
     }
     let subject = describe(name, args.directory.as_deref(), global)?;
     let source = choose_source(args, &subject)?;
@@ -77,7 +80,9 @@ pub fn full_resync(
     }
     let started = Instant::now();
     let what = format!("the full resync of {} did not complete", subject.name);
+    let mut declines = Declines::default();
     let mut status = primary.wait(|| {
+        declines.check(&subject.name, &primary.request(Request::Status {})?)?;
         if started.elapsed() <= args.timeout {
             return Ok(());
         }
@@ -236,7 +241,7 @@ struct Verification<'a> {
 }
 
 impl Verification<'_> {
-    fn execute(&self) -> Outcome {
+    fn execute(&self) -> Result<ExitCode, Failure> {
         let args = self.args;
         for signal in [SIGINT, SIGTERM] {
             // Without the handler, an interruption leaves the verify running, as status shows.
@@ -253,13 +258,13 @@ impl Verification<'_> {
         let mut status = self.verify(Side::Primary, self.first_request())?;
         if args.no_wait {
             self.print_json(&status);
-            return Ok(());
+            return Ok(ExitCode::SUCCESS);
         }
         self.print(&render::verified(&status));
         self.print(&messages::conflict_copies(&self.subject, &status));
         let has_differences = status.phase == VerifyPhase::Done && status.difference_count > 0;
         if has_differences && !args.repair {
-            self.print(&messages::guidance(&self.subject));
+            self.print(&messages::guidance(&self.subject, &status));
         }
         if has_differences && needs_swap && !args.dry_run {
             self.swap()?;
@@ -268,7 +273,14 @@ impl Verification<'_> {
             status = merge(status, repaired);
         }
         self.print_json(&status);
-        messages::outcome(&self.subject, self.source, &status)
+        match messages::outcome(&self.subject, self.source, &status) {
+            Ok(()) => Ok(ExitCode::SUCCESS),
+            Err(found) if found.kind == FailureKind::Differs && status.left_count == Some(0) => {
+                self.print(&format!("{}\nNext, {}.\n", found.why, found.cure));
+                Ok(ExitCode::from(found.kind.exit_code()))
+            }
+            Err(failure) => Err(failure),
+        }
     }
 
     fn repair_request(&self) -> VerifyRequest {

@@ -5,6 +5,7 @@ use super::{GONE, Mirror};
 use crate::controller::{Input, Report};
 use crate::daemon::node::runs_another;
 use crate::engine::{Ended, EngineSpec, Group, News, RoleSpec, SPEC_SCHEMA};
+use crate::failover::Event;
 use crate::module::systemd::Systemd;
 use fsrepl::node::api::{Confirmed, Request, View};
 use fsrepl::report::{Cause, State};
@@ -157,6 +158,13 @@ impl Mirror {
             tracing::error!(module = self.module.name, %why, "the virtual address cannot be taken");
         }
         self.checks.application(application);
+        self.track_verify(view.verifying);
+    }
+
+    fn track_verify(&mut self, is_verifying: bool) {
+        if self.controller.machine().view().is_verifying != is_verifying {
+            self.feed(Event::Verifying(is_verifying));
+        }
     }
 
     /// An application without an engine that serves is of no use to anybody: it goes, with what there is of an engine.
@@ -202,8 +210,10 @@ impl Mirror {
                     self.status_store
                         .note(&self.module.name, &told.text, &told.code);
                 }
+                let is_verifying = view.verifying;
                 self.view = Some(*view);
                 self.drive(Input::Engine(report));
+                self.track_verify(is_verifying);
             }
             News::Ended(ended) => {
                 (self.engine, self.view) = (None, None);

@@ -69,6 +69,7 @@ impl Primary {
                 }
                 kind::FAILED => {
                     let failed: op::Failed = op::decode(frame.body).map_err(Stop::Garbled)?;
+                    self.counters.secondary_failures.fetch_add(1, SeqCst);
                     return Err(Stop::Told(failed.reason));
                 }
                 other => return Err(Stop::Garbled(format!("unexpected frame of kind {other}"))),

@@ -1,0 +1,77 @@
+//! Detects a resync that cannot complete because the secondary declines every attempt.
+
+use crate::engine::api::{SECONDARY_FAILURES, Status};
+use fsrepl::node::options::Outcome;
+use fsrepl::report::{Failure, FailureKind};
+use std::collections::BTreeMap;
+
+/// The number of failed attempts after which a resync counts as blocked. One is not enough: the
+/// secondary also declines for transient reasons.
+const MAX_ATTEMPTS: u64 = 3;
+
+/// Counts only attempts since the first check, because the operator may just have removed the cause
+/// of the earlier ones.
+#[derive(Default)]
+pub struct Declines {
+    /// The first value of the counter, by directory name.
+    initial: BTreeMap<Option<String>, u64>,
+}
+
+impl Declines {
+    /// Evaluates a status of the primary of `name`.
+    ///
+    /// # Errors
+    /// The resync of one of its directories is blocked.
+    pub fn check(&mut self, name: &str, status: &Status) -> Outcome {
+        if !status.by_directory.is_empty() {
+            return status
+                .by_directory
+                .iter()
+                .try_for_each(|directory| self.check(name, directory));
+        }
+        let count = status
+            .counters
+            .get(SECONDARY_FAILURES)
+            .copied()
+            .unwrap_or(0);
+        let initial = self
+            .initial
+            .entry(status.directory_name.clone())
+            .or_insert(count);
+        if count.saturating_sub(*initial) < MAX_ATTEMPTS {
+            return Ok(());
+        }
+        Err(Failure::new(
+            FailureKind::Refused,
+            format!("the resync of {name} is blocked"),
+            &status.reason,
+            "it is retried automatically; see `understudy status`",
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_new_failures_of_one_directory_block() {
+        let directory = |name: &str, count| Status {
+            directory_name: Some(name.into()),
+            reason: format!("reason of {name}"),
+            counters: [(SECONDARY_FAILURES.into(), count)].into(),
+            ..Status::default()
+        };
+        let mut declines = Declines::default();
+        let mut check = |data, wal| {
+            let status = Status {
+                by_directory: vec![directory("data", data), directory("wal", wal)],
+                ..Status::default()
+            };
+            declines.check("db", &status).map_err(|failure| failure.why)
+        };
+        assert_eq!(check(50, 7), Ok(()));
+        assert_eq!(check(52, 9), Ok(()));
+        assert_eq!(check(52, 10), Err("reason of wal".into()));
+    }
+}
